@@ -99,7 +99,7 @@ pub use plan::Plan;
 pub(crate) use plan::Scope;
 
 use self::api::Api;
-use self::plan::Survey;
+use self::plan::Planner;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{ErrorKind, Result};
 use crate::precompiled::Precompiled;
@@ -163,14 +163,14 @@ impl Admin {
         self
     }
 
-    /// Sets the time limit of each request. Default: 10 s.
+    /// Sets the timeout of each request. Default: 10 s.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Measures the time limit with this clock. For tests.
+    /// Measures the timeout with this clock. For tests.
     #[must_use]
     pub fn clock(mut self, clock: impl Clock) -> Self {
         self.clock = Arc::new(clock);
@@ -194,7 +194,7 @@ impl Admin {
             let operation = "plan deployment";
             deployment.check(operation)?;
             let api = Api::new(self, deployment, operation)?;
-            Ok(Survey::new(&api, deployment, Scope::All).await?.plan())
+            Ok(Planner::new(&api, deployment, Scope::All).await?.plan())
         })
     }
 
@@ -219,31 +219,31 @@ impl Admin {
         let operation = "apply deployment";
         deployment.check(operation)?;
         let api = Api::new(self, deployment, operation)?;
-        let mut survey = Survey::new(&api, deployment, scope).await?;
-        for step in survey.steps.clone() {
+        let mut planner = Planner::new(&api, deployment, scope).await?;
+        for step in planner.steps.clone() {
             if let Err(error) = api.change(&step.request).await {
                 let error = error.with_context("trying to", &step.text);
                 if !matches!(error.kind(), ErrorKind::Refused | ErrorKind::Other) {
                     return Err(error);
                 }
                 // The broker also refuses to create what another program has just created.
-                match Survey::new(&api, deployment, scope).await {
+                match Planner::new(&api, deployment, scope).await {
                     Ok(now) if now.steps.iter().all(|other| other.text != step.text) => {
-                        survey.conflicts = now.conflicts
+                        planner.conflicts = now.conflicts
                     }
                     _ => return Err(error),
                 }
             }
             tracing::info!(target: LOG, change = step.text, "applied a change to the broker");
         }
-        for conflict in &survey.conflicts {
+        for conflict in &planner.conflicts {
             tracing::warn!(
                 target: LOG,
                 conflict,
                 "part of the deployment conflicts with existing broker settings, and was not applied"
             );
         }
-        Ok(survey.plan())
+        Ok(planner.plan())
     }
 }
 

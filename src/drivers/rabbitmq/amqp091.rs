@@ -47,7 +47,7 @@ pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
 #[must_use]
 pub struct RabbitMq {
     config: GetConfig,
-    /// The settings that stay the same: the observer, the time limit for the startup, and the compression.
+    /// The settings that stay the same: the observer, the timeout for the startup, and the compression.
     endpoint: Endpoint,
 }
 

@@ -9,7 +9,7 @@ use super::browse::scan;
 use super::client::Client;
 use super::connect::channel::Channel;
 use super::consume::driver::{Access, Keys, RabbitDriver, Topic};
-use super::delay::Way;
+use super::delay::DelayPath;
 use super::inspect::checks::{declaration_of, inspect};
 use super::inspect::profile::Profile;
 use super::publish::publisher::Target;
@@ -59,7 +59,7 @@ impl RabbitBackend {
         let (client, options) = (Arc::clone(&self.client), SourceOptions::default());
         let profile = Profile::exclusive(Declaration::default(), client.consuming().version());
         let driver = RabbitDriver::new(client, queue, access, options, profile, Keys::new(false))?;
-        driver.occupy().await?;
+        driver.create_and_consume().await?;
         open_source(driver).await
     }
 
@@ -69,8 +69,8 @@ impl RabbitBackend {
     }
 
     async fn send(&self, queue: &str, message: Message, delay: Option<Duration>) -> Result<()> {
-        if delay.is_some() || message.is_copy() && Way::is_needed(queue, &message) {
-            return Box::pin(self.client.publish_on_way(queue, &message, delay.unwrap_or_default())).await;
+        if delay.is_some() || message.is_copy() && DelayPath::is_needed(queue, &message) {
+            return Box::pin(self.client.publish_on_path(queue, &message, delay.unwrap_or_default())).await;
         }
         self.client.publish(queue, &message).await
     }
@@ -155,7 +155,7 @@ impl Backend for RabbitBackend {
     fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check("publish", queue)?;
-            self.client.guarded(queue, message, |message| self.send(queue, message, delay)).await
+            self.client.with_priority_check(queue, message, |message| self.send(queue, message, delay)).await
         })
     }
 
@@ -240,7 +240,7 @@ impl Backend for RabbitBackend {
             check("request", key)?;
             let send =
                 |message: Message| async move { publisher.request(Target::Queue(key), &message).await };
-            self.client.guarded(key, message, send).await
+            self.client.with_priority_check(key, message, send).await
         })
     }
 

@@ -18,8 +18,8 @@ use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::count::{SETTLING_TIME, count, count_until};
 use crate::drivers::rabbitmq::connect::errors::{classify, lacks_permission};
 use crate::drivers::rabbitmq::message::received;
-use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_letter_not_copied};
-use crate::drivers::rabbitmq::rules::{Extent, ReadFrom, counted_for};
+use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, over_limit_letter_not_copied};
+use crate::drivers::rabbitmq::rules::{ReadFrom, ScanRange, counted_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::amqp::Mark;
@@ -50,19 +50,19 @@ pub(super) async fn scan(
     if profile.counts_requeues && !profile.is_unlimited() {
         check_copying(client).await.map_err(|error| error.with_context("queue", queue))?;
     }
-    // The broker can drop each spent letter that is taken and not copied, so the first one must be the last.
-    let may_be_spent = has_dead_letters && !profile.counts_requeues && profile.kind != Kind::Classic;
-    let largest_page = if may_be_spent && !can_copy(client).await { 1 } else { usize::MAX };
+    // The broker can drop each over-limit letter that is taken and not copied, so the first one must be the last.
+    let may_be_over_limit = has_dead_letters && !profile.counts_requeues && profile.kind != Kind::Classic;
+    let largest_page = if may_be_over_limit && !can_copy(client).await { 1 } else { usize::MAX };
     // A limit that cannot be seen may be as low as 1.
     let is_hidden = profile.counts_requeues && profile.delivery_limit().is_none();
     let safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
     let total = usize::try_from(client.count("browse", queue).await?.messages).unwrap_or(usize::MAX);
     let reader = Reader { client, channel: client.consuming().channel().await?, queue, mark: Mark::random() };
-    let consumers = reader.answer(count(&reader.channel, queue)).await?.consumer_count();
+    let consumers = reader.call(count(&reader.channel, queue)).await?.consumer_count();
     let from = ReadFrom { queue, has_dead_letters };
     // Also asks an empty queue, which may refuse to be browsed.
-    let mut extent = Extent::new(total.max(1));
-    let (mut unread_copies, mut spent_copies) = (0_usize, Vec::new());
+    let mut extent = ScanRange::new(total.max(1));
+    let (mut unread_copies, mut over_limit_copies) = (0_usize, Vec::new());
     let mut outcome = Ok(());
     while let wanted @ 1.. = visitor.wanted().min(extent.left()).min(largest_page) {
         let page =
@@ -74,20 +74,20 @@ pub(super) async fn scan(
         let read = |delivery: Delivery| (delivery.delivery_tag, received(delivery, from));
         let (copies, page): (Vec<_>, Vec<_>) =
             page.into_iter().map(read).partition(|(_, message)| reader.mark.is_on(message));
-        let is_worn = |(_, message): &&(u64, Message)| is_requeued_as_copy(message, safe_requeues);
-        let worn = Vec::from_iter(page.iter().filter(is_worn).cloned());
-        match reader.replace(&worn).await {
+        let needs_copy = |(_, message): &&(u64, Message)| is_requeued_as_copy(message, safe_requeues);
+        let to_copy = Vec::from_iter(page.iter().filter(needs_copy).cloned());
+        match reader.replace(&to_copy).await {
             Ok(()) => {}
             Err(error) if profile.counts_requeues => warn_of_failed_copy(queue, &error),
             Err(error) => {
-                outcome = Err(spent_letter_not_copied(queue).with_source(error));
+                outcome = Err(over_limit_letter_not_copied(queue).with_source(error));
                 break;
             }
         }
-        unread_copies = (unread_copies + worn.len()).saturating_sub(copies.len());
+        unread_copies = (unread_copies + to_copy.len()).saturating_sub(copies.len());
         // Any other delivery limit allows the first requeue of a copy.
         if profile.delivery_limit() == Some(0) && profile.counts_requeues {
-            spent_copies.extend(copies);
+            over_limit_copies.extend(copies);
         }
         for (_, message) in page {
             if extent.admit(&message) {
@@ -95,7 +95,7 @@ pub(super) async fn scan(
             }
         }
         if extent.left() == 0 && visitor.wanted() > 0 {
-            let ready = reader.answer(count(&reader.channel, queue)).await?.message_count() as usize;
+            let ready = reader.call(count(&reader.channel, queue)).await?.message_count() as usize;
             extent.extend(ready.saturating_sub(unread_copies));
             if extent.is_cut_short() {
                 visitor.give_up();
@@ -104,11 +104,11 @@ pub(super) async fn scan(
     }
 
     let (seen, total) = (extent.read(), total.max(extent.read()));
-    if let Err(error) = reader.replace(&spent_copies).await {
+    if let Err(error) = reader.replace(&over_limit_copies).await {
         warn_of_failed_copy(queue, &error);
     }
     // Tag 0 stands for all that are left.
-    reader.answer(reader.channel.basic_nack(0, BasicNackOptions { multiple: true, requeue: true })).await?;
+    reader.call(reader.channel.basic_nack(0, BasicNackOptions { multiple: true, requeue: true })).await?;
     // The next command must find the messages. A quorum queue counts each fetch and each page as a consumer until its
     // messages are settled. A classic queue answers before it has requeued them.
     let are_back = |found: &lapin::Queue| match profile.kind {
@@ -137,7 +137,7 @@ pub(super) async fn scan(
             ),
         }
     }
-    let _ = reader.answer(reader.channel.close(200, "".into())).await;
+    let _ = reader.call(reader.channel.close(200, "".into())).await;
     outcome
 }
 
@@ -158,8 +158,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    async fn answer<T>(&self, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
-        self.channel.answer("browse", command).await
+    async fn call<T>(&self, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
+        self.channel.call("browse", command).await
     }
 
     /// Waits until `are_back`. The `limit` starts again whenever the queue grows towards `total`, because a classic queue
@@ -195,19 +195,19 @@ impl Reader<'_> {
     }
 
     async fn get(&self) -> Result<Option<Delivery>> {
-        let got = self.answer(self.channel.basic_get(self.queue.into(), BasicGetOptions::default())).await;
+        let got = self.call(self.channel.basic_get(self.queue.into(), BasicGetOptions::default())).await;
         Ok(got.map_err(explain)?.map(|got| got.delivery))
     }
 
     /// Takes up to `count` messages with a new consumer, because a quorum queue limits the prefetch of each one.
     async fn consume(&self, count: usize) -> Result<Vec<Delivery>> {
         let Self { channel, queue, .. } = self;
-        self.answer(channel.basic_qos(count.try_into().unwrap_or(u16::MAX), Default::default())).await?;
+        self.call(channel.basic_qos(count.try_into().unwrap_or(u16::MAX), Default::default())).await?;
         let consume =
             channel.basic_consume((*queue).into(), "".into(), Default::default(), Default::default());
-        let (mut consumer, mut page) = (self.answer(consume).await?, Vec::new());
+        let (mut consumer, mut page) = (self.call(consume).await?, Vec::new());
         fill(&mut page, count, &mut consumer).await?;
-        self.answer(channel.basic_cancel(consumer.tag(), Default::default())).await?;
+        self.call(channel.basic_cancel(consumer.tag(), Default::default())).await?;
         // Messages can arrive during the cancel.
         fill(&mut page, count, &mut consumer).await?;
         Ok(page)
@@ -217,7 +217,7 @@ impl Reader<'_> {
     async fn replace(&self, deliveries: &[(u64, Message)]) -> Result<()> {
         let replace = async |(tag, message): &(u64, Message)| {
             self.client.publish_copy(self.queue, &self.mark.put_on(counted_for(message, self.queue))).await?;
-            self.answer(self.channel.basic_ack(*tag, BasicAckOptions::default())).await
+            self.call(self.channel.basic_ack(*tag, BasicAckOptions::default())).await
         };
         for part in deliveries.chunks(COPIES) {
             join_all(part.iter().map(replace)).await.into_iter().collect::<Result<()>>()?;

@@ -18,7 +18,7 @@ use super::connect::errors::{classify, explain_look_up, lacks_permission};
 use super::connect::login::GetConfig;
 use super::connect::probes::Probes;
 use super::declare::declarer::{Declarer, Session};
-use super::delay::WayBuilder;
+use super::delay::DelayPathBuilder;
 use super::inspect::profile::{Inspected, Profile};
 use super::message::short;
 use super::publish::publisher::{Publisher, Target};
@@ -33,8 +33,8 @@ use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::message::Message;
 
-/// The time limit for one command, including the time to connect.
-const COMMAND_LIMIT: Duration = Duration::from_secs(30);
+/// The timeout for one command, including the time to connect.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The parts that all sources of a broker share.
 pub(super) struct Client {
@@ -52,8 +52,8 @@ pub(super) struct Client {
     risks: RiskLog,
     /// True from the warning of one source about an outage, until any source has a channel again.
     has_logged_outage: AtomicBool,
-    ways: Arc<WayBuilder>,
-    ways_task: AbortOnDropHandle<()>,
+    delay_paths: Arc<DelayPathBuilder>,
+    delay_paths_task: AbortOnDropHandle<()>,
     priorities: PriorityGuard<Inspected>,
 }
 
@@ -64,7 +64,7 @@ impl Client {
     pub(super) async fn connect<F: Future<Output = ()> + Send + 'static>(
         endpoint: &Endpoint,
         config: GetConfig,
-        finish: impl FnOnce(Arc<WayBuilder>, Weak<Self>) -> F,
+        finish: impl FnOnce(Arc<DelayPathBuilder>, Weak<Self>) -> F,
     ) -> Result<Arc<Self>> {
         let dialer = Dialer::new(endpoint, log_events!("windlass::rabbitmq::connection", "RabbitMQ"));
         let [consuming, publishing, bulk] =
@@ -78,20 +78,23 @@ impl Client {
             Arc::new(Declarer::new(Arc::clone(&consuming), Arc::clone(&silent), Arc::clone(&config)));
         let priorities = PriorityGuard::new(Arc::clone(&dialer));
         let restorer = Arc::new(Restorer::new(Arc::clone(&declarer) as _, dialer, log_notices!(LOG)));
-        let ways = Arc::<WayBuilder>::default();
+        let delay_paths = Arc::<DelayPathBuilder>::default();
         Ok(Arc::new_cyclic(|client| Client {
             consuming,
             probes: Probes::new(silent, config),
             publisher: Publisher::new(publishing, bulk, Arc::clone(&restorer)),
             restorer_task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&restorer).run())),
-            ways_task: AbortOnDropHandle::new(tokio::spawn(finish(Arc::clone(&ways), client.clone()))),
+            delay_paths_task: AbortOnDropHandle::new(tokio::spawn(finish(
+                Arc::clone(&delay_paths),
+                client.clone(),
+            ))),
             declarer,
             restorer,
             accepted: Mutex::default(),
             last_foreign: Mutex::default(),
             risks: Default::default(),
             has_logged_outage: false.into(),
-            ways,
+            delay_paths,
             priorities,
         }))
     }
@@ -99,7 +102,7 @@ impl Client {
     /// Stops the background tasks, and closes all connections.
     pub(super) async fn close(&self) {
         self.restorer_task.abort();
-        self.ways_task.abort();
+        self.delay_paths_task.abort();
         futures::join!(self.consuming.close(), self.probes.close(), self.publisher.close());
     }
 
@@ -123,8 +126,8 @@ impl Client {
         &self.risks
     }
 
-    pub(super) fn ways(&self) -> &WayBuilder {
-        &self.ways
+    pub(super) fn delay_paths(&self) -> &DelayPathBuilder {
+        &self.delay_paths
     }
 
     pub(super) fn priorities(&self) -> &PriorityGuard<Inspected> {
@@ -133,7 +136,7 @@ impl Client {
 
     /// Begins a series of declarations.
     pub(super) fn session(&self, operation: &'static str) -> Session<'_> {
-        self.declarer.session(operation, COMMAND_LIMIT)
+        self.declarer.session(operation, COMMAND_TIMEOUT)
     }
 
     /// Returns true for a queue of this program's topology.
@@ -223,7 +226,7 @@ impl Client {
             let _ = channel.close(200, "".into()).await;
             result.map_err(|error| classify(operation, &error))
         };
-        let done = within(&SystemClock, COMMAND_LIMIT, work).await;
+        let done = within(&SystemClock, COMMAND_TIMEOUT, work).await;
         done.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
     }
 }

@@ -15,7 +15,7 @@ mod renewal;
 use std::time::Duration;
 
 /// The timeout for one reply from the broker. The heartbeat notices only a broker that is silent altogether.
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for each step of closing a connection.
-pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

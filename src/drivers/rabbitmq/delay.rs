@@ -17,7 +17,7 @@ mod delays;
 
 use std::time::{Duration, SystemTime};
 
-pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, Sender, WayBuilder};
+pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, DelayPathBuilder, Sender};
 use self::delays::Delay;
 use super::facts::LONGEST_NAME;
 use crate::broker::topology::standard::{AT_LEAST_ONCE, DEAD_LETTER_EXCHANGE};
@@ -79,14 +79,14 @@ impl Group {
 }
 
 /// The wait queues that a message passes, longest delay first, and the queue that it then joins.
-pub(crate) struct Way<'a> {
+pub(crate) struct DelayPath<'a> {
     queue: &'a str,
     group: Group,
     delay: Duration,
     delays: Vec<Delay>,
 }
 
-impl<'a> Way<'a> {
+impl<'a> DelayPath<'a> {
     pub(crate) fn new(queue: &'a str, delay: Duration, group: Group) -> Self {
         let delays = match group {
             _ if delay.is_zero() => Vec::new(),
@@ -110,10 +110,10 @@ impl<'a> Way<'a> {
         copy.has_own_key_in(queue)
             && !is_dead_letter_queue(queue)
             && DeadLetter::of(copy).is_none()
-            && Way::back_to(queue).back().len() <= LONGEST_NAME
+            && DelayPath::back_to(queue).back().len() <= LONGEST_NAME
     }
 
-    /// Returns the exchange to publish to, or `None` to publish straight to the [first stop](Self::first_stop).
+    /// Returns the exchange to publish to, or `None` to publish straight to the [first stop](Self::first_hop).
     pub(crate) fn exchange(&self) -> Option<String> {
         match self.delays.first() {
             _ if self.is_temporary() => None,
@@ -123,7 +123,7 @@ impl<'a> Way<'a> {
     }
 
     /// Returns the name of the first queue, or else of the exchange. The broker routes all messages with one name alike.
-    pub(crate) fn first_stop(&self) -> String {
+    pub(crate) fn first_hop(&self) -> String {
         match self.delays.first() {
             Some(delay) => self.group.name(self.queue, delay),
             None if self.is_temporary() => self.queue.to_owned(),
@@ -137,7 +137,7 @@ impl<'a> Way<'a> {
     }
 
     /// Returns a message with the headers that lead it along the way.
-    pub(crate) fn direct(&self, message: &Message) -> Message {
+    pub(crate) fn add_headers(&self, message: &Message) -> Message {
         let mut headers = message.headers().clone();
         headers.insert(FROM, message.route().map_or("", |route| &route.exchange));
         if !self.delay.is_zero() {
@@ -241,7 +241,7 @@ impl<'a> Way<'a> {
 }
 
 /// The names that a group of wait queues can have.
-pub(crate) struct Possible {
+pub(crate) struct CandidateNames {
     /// If this exchange is missing, so are the queues.
     pub(crate) entrance: String,
     /// Longest delay first. Each has an exchange of the same name.
@@ -252,7 +252,7 @@ pub(crate) struct Possible {
 
 /// Returns the names of all groups. AMQP lists nothing, so a driver asks for each name. Temporary wait queues expire by
 /// themselves, and are left out.
-pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = Possible> {
+pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = CandidateNames> {
     let formats = Group::LASTING.into_iter().flat_map(|group| [(group, false), (group, true)]);
     formats.map(move |(group, is_format_7)| {
         let name = |label: &dyn std::fmt::Display| match is_format_7 {
@@ -260,25 +260,25 @@ pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = Possible
             false => group.name(queue, label),
         };
         let queues = Delay::all().iter().map(|delay| name(delay)).collect();
-        Possible { entrance: name(&ENTRANCE), queues, is_auto_delete: is_format_7 }
+        CandidateNames { entrance: name(&ENTRANCE), queues, is_auto_delete: is_format_7 }
     })
 }
 
 /// The wait queues of a queue, and the exchanges that can stay behind them.
-pub(crate) struct Found {
+pub(crate) struct FoundWaitQueues {
     pub(crate) queues: Vec<String>,
     /// In the order of their deletion, so that a deletion that was interrupted can find the rest.
     pub(crate) exchanges: Vec<String>,
 }
 
-impl Found {
+impl FoundWaitQueues {
     pub(crate) fn new(queue: &str) -> Self {
-        let back = Some(Way::back_to(queue).back()).filter(|name| name.len() <= LONGEST_NAME);
+        let back = Some(DelayPath::back_to(queue).back()).filter(|name| name.len() <= LONGEST_NAME);
         Self { queues: Vec::new(), exchanges: Vec::from_iter(back) }
     }
 
     /// Adds a group whose entrance exists, with those of its queues that do.
-    pub(crate) fn add(&mut self, group: Possible, queues: Vec<String>) {
+    pub(crate) fn add(&mut self, group: CandidateNames, queues: Vec<String>) {
         self.queues.extend(queues);
         if !group.is_auto_delete {
             let names = group.queues.into_iter().chain([group.entrance]);
@@ -292,7 +292,7 @@ fn header_after(previous: Option<Delay>) -> String {
     previous.map_or_else(|| NEXT.to_owned(), |delay| format!("{NEXT}-{delay}"))
 }
 
-/// Returns the rest of the delay of a message that has left its way too early. A policy can shorten the TTL of a wait
+/// Returns the rest of the delay of a message that has left its delay path too early. A policy can shorten the TTL of a wait
 /// queue, and a message skips one that was deleted.
 pub(super) fn rest_of_delay(headers: &Headers, now: SystemTime) -> Option<Duration> {
     let read = |name| u64::try_from(headers.get(name)?.as_i64()?).ok().map(Duration::from_millis);
@@ -301,8 +301,8 @@ pub(super) fn rest_of_delay(headers: &Headers, now: SystemTime) -> Option<Durati
     Some(read(DELAY)?.saturating_sub(waited)).filter(|rest| *rest > CLOCK_SKEW)
 }
 
-/// Removes the headers of a way. Returns the original exchange, if the message has taken one.
-pub(super) fn take_directions(headers: &mut Headers) -> Option<String> {
+/// Removes the headers of a delay path. Returns the original exchange, if the message has taken one.
+pub(super) fn take_path_headers(headers: &mut Headers) -> Option<String> {
     let HeaderValue::Text(exchange) = headers.remove(FROM)? else { return None };
     for name in Vec::from_iter(headers.names().filter(|name| name.starts_with(NEXT)).map(str::to_owned)) {
         headers.remove(&name);
@@ -310,8 +310,8 @@ pub(super) fn take_directions(headers: &mut Headers) -> Option<String> {
     Some(exchange)
 }
 
-/// Returns true for the name of an exchange on a way.
-pub(super) fn is_on_a_way(exchange: &str) -> bool {
+/// Returns true for the name of an exchange on a delay path.
+pub(super) fn is_path_exchange(exchange: &str) -> bool {
     split_name(exchange).is_some_and(|(_, label)| [ENTRANCE, BACK].contains(&label) || Delay::is_label(label))
 }
 
@@ -365,23 +365,26 @@ fn strict(exchange: ExchangeSpec) -> ExchangeSpec {
 
 #[cfg(test)]
 mod tests {
-    use super::{Duration, Group, Message, Way, destination_of, is_on_a_way, rest_of_delay, take_directions};
+    use super::{
+        DelayPath, Duration, Group, Message, destination_of, is_path_exchange, rest_of_delay,
+        take_path_headers,
+    };
     use crate::clock::{Clock, SystemClock};
     use crate::message::Route;
 
     #[test]
-    fn a_message_has_its_directions_only_on_its_way() {
+    fn a_message_has_the_path_headers_only_until_it_arrives() {
         let message = Message::new("").with_header("own", 1).with_route(Route::new("shop", "order.paid"));
-        let way = Way::new("q", Duration::from_secs(33), Group::Usual);
+        let path = DelayPath::new("q", Duration::from_secs(33), Group::Usual);
         assert_eq!(
-            [&*way.exchange().unwrap(), &way.first_stop(), way.key(&message)],
+            [&*path.exchange().unwrap(), &path.first_hop(), path.key(&message)],
             ["q.wait.v2.in", "q.wait.v2.32s", "order.paid"]
         );
 
-        let mut headers = way.direct(&message).headers().clone();
+        let mut headers = path.add_headers(&message).headers().clone();
         let next = ["windlass-wait", "windlass-wait-32s", "windlass-wait-1s"];
         assert_eq!(next.map(|name| headers.get(name).unwrap().as_str().unwrap()), ["32s", "1s", "back"]);
-        assert_eq!(take_directions(&mut headers).as_deref(), Some("shop"));
+        assert_eq!(take_path_headers(&mut headers).as_deref(), Some("shop"));
         assert_eq!(&headers, message.headers());
     }
 
@@ -389,20 +392,26 @@ mod tests {
     fn a_message_that_is_early_has_at_most_its_whole_delay_left() {
         const HOUR: Duration = Duration::from_secs(3_600);
         let before = SystemClock.wall();
-        let message = Way::new("q", HOUR, Group::Usual).direct(&Message::new(""));
+        let message = DelayPath::new("q", HOUR, Group::Usual).add_headers(&Message::new(""));
         let rest = |now| rest_of_delay(message.headers(), now);
         assert_eq!([before - HOUR, SystemClock.wall() + HOUR].map(rest), [Some(HOUR), None]);
         assert!(rest(SystemClock.wall() + HOUR / 2).is_some_and(|rest| rest <= HOUR / 2));
-        assert_eq!(rest_of_delay(Way::back_to("q").direct(&Message::new("")).headers(), before), None);
+        assert_eq!(
+            rest_of_delay(DelayPath::back_to("q").add_headers(&Message::new("")).headers(), before),
+            None
+        );
     }
 
     #[test]
     fn names_lead_back_to_their_queue() {
         for group in [Group::Usual, Group::HighPriority, Group::Temporary(3)] {
-            let way = Way::new("a.wait.b", Duration::from_millis(500), group);
-            assert_eq!(destination_of(&way.first_stop()), Some("a.wait.b"));
+            let path = DelayPath::new("a.wait.b", Duration::from_millis(500), group);
+            assert_eq!(destination_of(&path.first_hop()), Some("a.wait.b"));
             assert!(
-                [way.first_stop(), way.back()].iter().chain(&way.exchange()).all(|name| is_on_a_way(name))
+                [path.first_hop(), path.back()]
+                    .iter()
+                    .chain(&path.exchange())
+                    .all(|name| is_path_exchange(name))
             );
         }
         assert_eq!(["q.wait.1000", "q.wait.1s", "q.wait.high.1s"].map(destination_of), [Some("q"); 3]);

@@ -8,7 +8,7 @@ use lapin::message::Delivery;
 use lapin::protocol::basic::{gen_properties, parse_properties};
 
 use super::connect::config::Config;
-use super::connect::frame_repair::{Guarded, repair};
+use super::connect::frame_repair::{RepairingStream, repair};
 use super::message;
 use super::rules::{ReadFrom, to_publish};
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -29,18 +29,18 @@ pub(crate) fn options(mut endpoint: Endpoint) -> Result<()> {
 }
 
 /// Returns the bytes that lapin gets if the input arrives in pieces.
-fn guarded(input: &[u8], piece: usize) -> Vec<u8> {
+fn repaired(input: &[u8], piece: usize) -> Vec<u8> {
     let pieces = stream::iter(input.chunks(piece.max(1)).map(io::Result::Ok));
     let mut output = Vec::new();
-    let read = Guarded::new(pieces.into_async_read()).read_to_end(&mut output).now_or_never();
+    let read = RepairingStream::new(pieces.into_async_read()).read_to_end(&mut output).now_or_never();
     assert!(matches!(read, Some(Ok(_))), "{read:?}");
     output
 }
 
 /// The repaired frames do not depend on the pieces in which the bytes arrive, and they never grow.
 fn check_frames(input: &[u8]) -> Option<()> {
-    let output = guarded(input, input.len());
-    assert_eq!(guarded(input, input.len() / 64), output);
+    let output = repaired(input, input.len());
+    assert_eq!(repaired(input, input.len() / 64), output);
     assert!(output.len() <= input.len());
     Some(())
 }

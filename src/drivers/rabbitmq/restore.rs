@@ -209,7 +209,7 @@ impl Restorer {
 
     /// Returns when each due object has been tried once. Fails only if the broker is not reached. Cancel safe.
     pub(crate) async fn catch_up(&self) -> Result<()> {
-        self.work_off(Scope::All).await
+        self.process_backlog(Scope::All).await
     }
 
     /// Like [`catch_up`](Self::catch_up), but only for the objects that are [connected](Record::scope_of) to this queue.
@@ -225,11 +225,11 @@ impl Restorer {
             }
             state.record.scope_of(node)
         };
-        self.work_off(scope).await
+        self.process_backlog(scope).await
     }
 
     /// Returns when no due object holds up this scope. One caller at a time sends the batches, for all who wait.
-    async fn work_off(&self, scope: Scope) -> Result<()> {
+    async fn process_backlog(&self, scope: Scope) -> Result<()> {
         let scope = Arc::new(scope);
         {
             let mut state = self.state();
@@ -339,15 +339,15 @@ impl Restorer {
         self.prepare_exchanges(requests, &mut objects).await;
         let lost = self.find_lost_queues(requests, via, &mut objects).await;
         let is_lost = |object: &Object| matches!(object, Object::Queue(queue) if lost.contains(&queue.name));
-        let mut answers = match objects.iter().position(is_lost) {
+        let mut replies = match objects.iter().position(is_lost) {
             Some(0) => requests.create(via, &objects[0]).await?,
             first_lost => requests.restore(via, &objects[..first_lost.unwrap_or(objects.len())]).await?,
         };
-        self.verify_exchanges(requests, &objects, &mut answers).await?;
-        self.try_variants(requests, via, &objects, &mut answers).await?;
+        self.verify_exchanges(requests, &objects, &mut replies).await?;
+        self.try_variants(requests, via, &objects, &mut replies).await?;
 
         let mut state = self.state();
-        for (object, declared) in objects.iter().zip(answers) {
+        for (object, declared) in objects.iter().zip(replies) {
             if let (Object::Queue(queue), Declared::Done) = (object, &declared)
                 && lost.contains(&queue.name)
             {
@@ -373,15 +373,15 @@ impl Restorer {
         &self,
         requests: &mut dyn Requests,
         objects: &[Object],
-        answers: &mut [Declared],
+        replies: &mut [Declared],
     ) -> Result<()> {
-        for (object, answer) in objects.iter().zip(answers) {
-            let (Object::Exchange(exchange), Declared::Done) = (object, &answer) else { continue };
+        for (object, reply) in objects.iter().zip(replies) {
+            let (Object::Exchange(exchange), Declared::Done) = (object, &reply) else { continue };
             let earlier = self.state().backlog.error_of(object.node());
             if let Some(error) = earlier
                 && requests.lacks_exchange(Via::Separate, &exchange.name).await?
             {
-                *answer = Declared::Failed(error);
+                *reply = Declared::Failed(error);
             }
         }
         Ok(())
@@ -393,14 +393,14 @@ impl Restorer {
         requests: &mut dyn Requests,
         via: Via,
         objects: &[Object],
-        answers: &mut [Declared],
+        replies: &mut [Declared],
     ) -> Result<()> {
-        for (object, answer) in objects.iter().zip(answers) {
-            let (Object::Queue(queue), Declared::Conflict(_)) = (object, &answer) else { continue };
+        for (object, reply) in objects.iter().zip(replies) {
+            let (Object::Queue(queue), Declared::Conflict(_)) = (object, &reply) else { continue };
             for variant in queue.variants().into_iter().filter(|variant| variant != queue) {
                 if let [Declared::Done] = requests.create(via, &Object::Queue(variant.clone())).await?[..] {
                     self.with_record(|record| record.replace_queue(queue, variant));
-                    *answer = Declared::Done;
+                    *reply = Declared::Done;
                     break;
                 }
             }
@@ -426,14 +426,14 @@ impl Restorer {
             return names;
         }
         // The declaration reports any error.
-        let answers = requests.lacks_queues(via, &names).await.unwrap_or_else(|_| vec![false]);
-        if let Some(&unanswered) = places.get(answers.len()) {
+        let replies = requests.lacks_queues(via, &names).await.unwrap_or_else(|_| vec![false]);
+        if let Some(&unanswered) = places.get(replies.len()) {
             objects.truncate(unanswered);
         }
-        if answers.contains(&true) {
+        if replies.contains(&true) {
             self.state().backlog.note_data_loss();
         }
-        names.into_iter().zip(answers).filter_map(|(name, is_missing)| is_missing.then_some(name)).collect()
+        names.into_iter().zip(replies).filter_map(|(name, is_missing)| is_missing.then_some(name)).collect()
     }
 
     /// Ends the batch with the first exchange that `bind` has used, and plans those calls.
@@ -522,12 +522,12 @@ impl State {
         self.losses = losses;
         self.backlog.add(self.record.for_reconnect());
         for queue in Vec::from_iter(self.sources.keys().cloned()) {
-            self.doubt(&queue);
+            self.mark_unverified(&queue);
         }
     }
 
     /// Notes that the broker may have lost the queue of an open source.
-    fn doubt(&mut self, queue: &str) {
+    fn mark_unverified(&mut self, queue: &str) {
         if self.sources.contains_key(queue) && !self.record.calls.for_queue(queue).is_empty() {
             self.unverified.insert(queue.to_owned());
         }
@@ -685,9 +685,9 @@ async fn missing_among(requests: &mut dyn Requests, mut queues: &[String]) -> BT
     let mut missing = BTreeSet::new();
     while !queues.is_empty() {
         let batch = &queues[..queues.len().min(BATCH_SIZE)];
-        let answers = requests.lacks_queues(Via::Separate, batch).await.unwrap_or_else(|_| vec![false]);
-        queues = &queues[answers.len()..];
-        let answered = batch.iter().zip(answers);
+        let replies = requests.lacks_queues(Via::Separate, batch).await.unwrap_or_else(|_| vec![false]);
+        queues = &queues[replies.len()..];
+        let answered = batch.iter().zip(replies);
         missing.extend(answered.filter(|(_, is_missing)| *is_missing).map(|(queue, _)| queue.clone()));
     }
     missing

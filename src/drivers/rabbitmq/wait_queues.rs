@@ -1,4 +1,4 @@
-//! Sends a message on its [way](Way) to a queue, and finds the wait queues.
+//! Sends a message on its [delay path](DelayPath) to a queue, and finds the wait queues.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join_all};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions};
 
-use super::delay::{Commands, DECLARE_WAIT_QUEUE, Group, Sender, Way, WayBuilder};
+use super::delay::{Commands, DECLARE_WAIT_QUEUE, DelayPath, DelayPathBuilder, Group, Sender};
 use crate::broker::backend::StorageKey;
 use crate::broker::topology::QueueSpec;
 use crate::drivers::rabbitmq::client::Client;
@@ -41,41 +41,46 @@ pub(super) fn group_for(message: &Message, version: Option<Version>) -> Group {
     }
 }
 
-/// A message at the start of its way.
-pub(super) struct Journey<'a> {
+/// A message at the start of its delay path.
+pub(super) struct PathMessage<'a> {
     exchange: Option<String>,
     key: &'a str,
-    first_stop: String,
+    first_hop: String,
     pub(super) message: Message,
 }
 
-impl<'a> Journey<'a> {
-    pub(super) fn new(way: &'a Way<'_>, message: &'a Message) -> Self {
+impl<'a> PathMessage<'a> {
+    pub(super) fn new(path: &'a DelayPath<'_>, message: &'a Message) -> Self {
         Self {
-            exchange: way.exchange(),
-            key: way.key(message),
-            first_stop: way.first_stop(),
-            message: way.direct(message),
+            exchange: path.exchange(),
+            key: path.key(message),
+            first_hop: path.first_hop(),
+            message: path.add_headers(message),
         }
     }
 
     pub(super) fn target(&self) -> Target<'_> {
         match &self.exchange {
-            Some(exchange) => Target::Through { exchange, key: self.key, stop: &self.first_stop },
-            None => Target::Queue(&self.first_stop),
+            Some(exchange) => Target::Through { exchange, key: self.key, first_hop: &self.first_hop },
+            None => Target::Queue(&self.first_hop),
         }
     }
 }
 
 impl Client {
     /// Publishes a message that joins its queue after a delay, with its routing key.
-    pub(super) async fn publish_on_way(&self, queue: &str, message: &Message, delay: Duration) -> Result<()> {
+    pub(super) async fn publish_on_path(
+        &self,
+        queue: &str,
+        message: &Message,
+        delay: Duration,
+    ) -> Result<()> {
         let sender = Sender::Publisher(self.consuming().publish_timeout());
         let send = async |group| {
-            let way = Way::new(queue, delay, group);
-            let journey = Journey::new(&way, message);
-            let publish = || self.publisher().publish(journey.target(), &journey.message);
-            let sent = self.ways().send(&way, sender, self.commands(queue), publish).await;
+            let path = DelayPath::new(queue, delay, group);
+            let routed = PathMessage::new(&path, message);
+            let publish = || self.publisher().publish(routed.target(), &routed.message);
+            let sent = self.delay_paths().send(&path, sender, self.commands(queue), publish).await;
             sent.map_err(|error| error.replace_context("queue", queue))
         };
         if !self.has_declared_temporary(queue) {
@@ -90,13 +95,13 @@ impl Client {
 
     /// Publishes the copy that replaces a delivery to the end of its queue, with its routing key.
     pub(super) async fn publish_copy(&self, queue: &str, copy: &Message) -> Result<()> {
-        if !Way::is_needed(queue, copy) {
+        if !DelayPath::is_needed(queue, copy) {
             return self.publisher().publish_copy(Target::Queue(queue), copy).await;
         }
-        let way = Way::back_to(queue);
-        let journey = Journey::new(&way, copy);
-        let publish = || self.publisher().publish_copy(journey.target(), &journey.message);
-        self.ways().send(&way, Sender::Publisher(Duration::ZERO), self.commands(queue), publish).await
+        let path = DelayPath::back_to(queue);
+        let routed = PathMessage::new(&path, copy);
+        let publish = || self.publisher().publish_copy(routed.target(), &routed.message);
+        self.delay_paths().send(&path, Sender::Publisher(Duration::ZERO), self.commands(queue), publish).await
     }
 
     /// Returns true if a topology shows that the queue ends with its consumers, so that its name may never be used again.
@@ -108,29 +113,29 @@ impl Client {
         self.restorer().with_record(|record| record.queue(queue).is_some_and(is_temporary))
     }
 
-    /// Returns the I/O for the ways of a queue.
-    pub(super) fn commands<'a>(&'a self, queue: &'a str) -> WayCommands<'a> {
-        WayCommands { client: self, queue, session: self.session(DECLARE_WAIT_QUEUE) }
+    /// Returns the I/O for the delay paths of a queue.
+    pub(super) fn commands<'a>(&'a self, queue: &'a str) -> DelayPathCommands<'a> {
+        DelayPathCommands { client: self, queue, session: self.session(DECLARE_WAIT_QUEUE) }
     }
 }
 
 /// Creates the wait queues that their messages have not managed to create.
-pub(super) async fn finish_wait_queues(ways: Arc<WayBuilder>, client: Weak<Client>) {
+pub(super) async fn finish_wait_queues(delay_paths: Arc<DelayPathBuilder>, client: Weak<Client>) {
     loop {
-        for unfinished in ways.next_unfinished().await {
+        for unfinished in delay_paths.next_unfinished().await {
             let Some(client) = client.upgrade() else { return };
-            ways.finish(&unfinished, client.commands(&unfinished.queue)).await;
+            delay_paths.finish(&unfinished, client.commands(&unfinished.queue)).await;
         }
     }
 }
 
-pub(super) struct WayCommands<'a> {
+pub(super) struct DelayPathCommands<'a> {
     client: &'a Client,
     queue: &'a str,
     session: Session<'a>,
 }
 
-impl WayCommands<'_> {
+impl DelayPathCommands<'_> {
     fn explain<T>(&self, result: Result<T>) -> Result<T> {
         result.map_err(|error| match lacks_permission(&error) {
             true => permission_refused(&self.client.consuming().virtual_host(), self.queue, error),
@@ -139,7 +144,7 @@ impl WayCommands<'_> {
     }
 }
 
-impl Locking for WayCommands<'_> {
+impl Locking for DelayPathCommands<'_> {
     async fn try_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
         self.session.try_lock(via, lock).await
     }
@@ -150,7 +155,7 @@ impl Locking for WayCommands<'_> {
 }
 
 /// The look-ups have their own channels, because a missing object would close that of the lock.
-impl Commands for WayCommands<'_> {
+impl Commands for DelayPathCommands<'_> {
     async fn catch_up(&mut self) -> Result<()> {
         self.client.restorer().catch_up_on_queue(self.queue).await
     }
@@ -196,7 +201,7 @@ pub(super) async fn run_now(client: &Client, queue: &str, keys: &[StorageKey]) -
     for page in keys.chunk_by(StorageKey::eq).flat_map(|keys| keys.chunks(PAGE)) {
         let requests = page.iter().filter_map(StorageKey::text).map(|name| {
             let name = String::from_utf8_lossy(name).into_owned();
-            channel.answer(RUN_NOW, channel.basic_get(name.into(), BasicGetOptions::default()))
+            channel.call(RUN_NOW, channel.basic_get(name.into(), BasicGetOptions::default()))
         });
         let taken = try_join_all(Vec::from_iter(requests)).await?;
         let copies =
@@ -206,7 +211,7 @@ pub(super) async fn run_now(client: &Client, queue: &str, keys: &[StorageKey]) -
             moved += 1;
         }
     }
-    channel.answer(RUN_NOW, channel.close(200, "".into())).await?;
+    channel.call(RUN_NOW, channel.close(200, "".into())).await?;
     Ok(moved)
 }
 
@@ -216,5 +221,5 @@ async fn move_to_queue(client: &Client, channel: &Channel, queue: &str, delivery
     let message =
         received(delivery, ReadFrom { queue, has_dead_letters: false }).with_unsettled_deliveries(0);
     client.publish_copy(queue, &counted_for(&message, queue)).await?;
-    channel.answer(RUN_NOW, channel.basic_ack(tag, BasicAckOptions::default())).await
+    channel.call(RUN_NOW, channel.basic_ack(tag, BasicAckOptions::default())).await
 }

@@ -94,11 +94,11 @@ impl Api {
         let mut url = self.url_of(path);
         url.set_query(query);
         let (status, body) = self.send(Method::GET, url, None).await?;
-        let answer = serde_json::from_slice::<Value>(&body).ok();
-        match answer {
-            Some(answer) if status.is_success() => Ok(Some(answer)),
+        let response = serde_json::from_slice::<Value>(&body).ok();
+        match response {
+            Some(response) if status.is_success() => Ok(Some(response)),
             // Another server's 404 has no such field.
-            Some(answer) if status == StatusCode::NOT_FOUND && answer.get("error").is_some() => Ok(None),
+            Some(response) if status == StatusCode::NOT_FOUND && response.get("error").is_some() => Ok(None),
             _ => Err(self.refusal(status, &body)),
         }
     }
@@ -120,7 +120,7 @@ impl Api {
 
     async fn send(&self, method: Method, url: Url, body: Option<&Value>) -> Result<(StatusCode, Vec<u8>)> {
         match within(&*self.clock, self.timeout, self.exchange(method, url, body)).await {
-            Some(answer) => answer,
+            Some(response) => response,
             None => {
                 let text = format!("the management API did not respond within {:?}", self.timeout);
                 Err(self.error(ErrorKind::Timeout).with_message(text))
@@ -138,14 +138,14 @@ impl Api {
         if let Some(body) = body {
             request = request.json(body);
         }
-        http::send(request).await.map_err(|failure| self.unanswered(failure))
+        http::send(request).await.map_err(|failure| self.transport_error(failure))
     }
 
     pub(super) fn error(&self, kind: ErrorKind) -> Error {
         Error::new(kind, self.operation).with_context("url", self.url.as_str())
     }
 
-    fn unanswered(&self, failure: Failure) -> Error {
+    fn transport_error(&self, failure: Failure) -> Error {
         match failure {
             Failure::Certificate(error) => {
                 let refused = self.error(ErrorKind::Refused).with_transient(false).with_source(error);
@@ -166,16 +166,16 @@ impl Api {
     }
 
     /// Maps an answer other than 2xx to an error, with the broker's reason.
-    fn refusal(&self, status: StatusCode, answer: &[u8]) -> Error {
-        let answer = serde_json::from_slice::<Value>(answer).unwrap_or_default();
+    fn refusal(&self, status: StatusCode, response: &[u8]) -> Error {
+        let response = serde_json::from_slice::<Value>(response).unwrap_or_default();
         let (kind, transient) = match status {
             // RabbitMQ 3.10 to 4.3 write this with an `s` only if the login is correct, but lacks rights.
-            StatusCode::UNAUTHORIZED if answer["error"] == "not_authorised" => (ErrorKind::Refused, false),
+            StatusCode::UNAUTHORIZED if response["error"] == "not_authorised" => (ErrorKind::Refused, false),
             StatusCode::UNAUTHORIZED => (ErrorKind::Unauthorized, false),
             _ if status.is_client_error() => (ErrorKind::Refused, false),
             _ => (ErrorKind::Other, status.is_server_error()),
         };
-        let reason = match (&answer["reason"], &answer["error"]) {
+        let reason = match (&response["reason"], &response["error"]) {
             (Value::Null, Value::Null) if self.url.path().trim_end_matches('/').ends_with("/api") => {
                 "remove `/api` from the end of the management API URL".to_owned()
             }

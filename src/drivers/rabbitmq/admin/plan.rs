@@ -59,7 +59,7 @@ pub(crate) enum Scope {
 }
 
 /// A [`Plan`] that can be carried out.
-pub(super) struct Survey<'a> {
+pub(super) struct Planner<'a> {
     pub(super) steps: Vec<Step>,
     pub(super) conflicts: Vec<String>,
     api: &'a Api,
@@ -67,24 +67,25 @@ pub(super) struct Survey<'a> {
     scope: Scope,
 }
 
-impl<'a> Survey<'a> {
+impl<'a> Planner<'a> {
     /// Asks the broker about each part of the deployment, in the order in which the parts need each other.
     ///
     /// A policy comes before its queue, and a dead-letter queue before the queue that needs it. So no message can
     /// arrive in an unfinished queue.
     pub(super) async fn new(api: &'a Api, deployment: &'a Deployment, scope: Scope) -> Result<Self> {
         let vhost = deployment.vhost.as_str();
-        let mut survey = Self { steps: Vec::new(), conflicts: Vec::new(), api, vhost, scope };
+        let mut planner = Self { steps: Vec::new(), conflicts: Vec::new(), api, vhost, scope };
         if api.get(&["vhosts", vhost]).await?.is_none() {
-            survey.step(format!("create virtual host {vhost:?}"), Request::put(["vhosts", vhost], json!({})));
+            planner
+                .step(format!("create virtual host {vhost:?}"), Request::put(["vhosts", vhost], json!({})));
         }
-        survey.own_permissions().await?;
-        survey.user(deployment).await?;
+        planner.own_permissions().await?;
+        planner.user(deployment).await?;
         for topic in &deployment.topics {
-            survey.exchange(topic, "fanout").await?;
+            planner.exchange(topic, "fanout").await?;
         }
         if !deployment.queues.is_empty() {
-            survey.exchange(&deployment.dead_letter_exchange, "direct").await?;
+            planner.exchange(&deployment.dead_letter_exchange, "direct").await?;
         }
         for (queue, policy) in &deployment.queues {
             let dead_letters = dead_letter_queue(queue);
@@ -92,19 +93,26 @@ impl<'a> Survey<'a> {
             let has_own_overflow = found.as_ref().is_some_and(retention::has_own_overflow);
             let found_policy = match has_own_overflow {
                 true => api.get(&["policies", vhost, &policy_name(&dead_letters)]).await?,
-                false => survey.lift_old_limits(deployment, &dead_letters).await?,
+                false => planner.lift_old_limits(deployment, &dead_letters).await?,
             };
-            let first = survey.steps.len();
+            let first = planner.steps.len();
             let retention = retention::definition(deployment, has_own_overflow);
-            survey.queue(&retention::new_queue(deployment, &dead_letters), found_policy, retention).await?;
+            planner.queue(&retention::new_queue(deployment, &dead_letters), found_policy, retention).await?;
             let path = ["queues", vhost, &dead_letters];
-            survey.spare(first, &format!("queue {dead_letters:?}"), "other settings", &path).await?;
-            survey.queue_with_dead_letters(deployment, queue, policy).await?;
-            survey
-                .spare(first, &format!("queue {queue:?}"), "other settings", &["queues", vhost, queue])
+            planner
+                .conflict_if_existing(first, &format!("queue {dead_letters:?}"), "other settings", &path)
+                .await?;
+            planner.queue_with_dead_letters(deployment, queue, policy).await?;
+            planner
+                .conflict_if_existing(
+                    first,
+                    &format!("queue {queue:?}"),
+                    "other settings",
+                    &["queues", vhost, queue],
+                )
                 .await?;
         }
-        Ok(survey)
+        Ok(planner)
     }
 
     pub(super) fn plan(self) -> Plan {
@@ -116,7 +124,13 @@ impl<'a> Survey<'a> {
     }
 
     /// Turns the steps from `first` on into a conflict, if `path` exists and is outside of the scope.
-    async fn spare(&mut self, first: usize, name: &str, difference: &str, path: &[&str]) -> Result<()> {
+    async fn conflict_if_existing(
+        &mut self,
+        first: usize,
+        name: &str,
+        difference: &str,
+        path: &[&str],
+    ) -> Result<()> {
         if self.scope == Scope::Missing && self.steps.len() > first && self.api.get(path).await?.is_some() {
             let steps = Vec::from_iter(self.steps.drain(first..).map(|step| step.text)).join(", ");
             self.conflicts.push(format!(
@@ -160,7 +174,13 @@ impl<'a> Survey<'a> {
             (Some(found), Some(password)) if !has_password(found, &password.0) => {
                 let body = json!({"password": password.0, "tags": found["tags"]});
                 self.step("change the password of the user".to_owned(), Request::put(["users", user], body));
-                self.spare(self.steps.len() - 1, "the user", "another password", &["users", user]).await?;
+                self.conflict_if_existing(
+                    self.steps.len() - 1,
+                    "the user",
+                    "another password",
+                    &["users", user],
+                )
+                .await?;
             }
             (Some(_), _) => {}
         }
@@ -172,7 +192,7 @@ impl<'a> Survey<'a> {
         });
         let (first, path) = (self.steps.len(), ["permissions", self.vhost, user]);
         self.set("permissions of the user", path, self.api.get(&path).await?, wanted);
-        self.spare(first, "the user", "other permissions", &path).await
+        self.conflict_if_existing(first, "the user", "other permissions", &path).await
     }
 
     /// Adds a step if something that can be replaced is missing or differs.

@@ -17,7 +17,7 @@ use super::exclusive::{self, Claims, Exclusive, TopicExchange};
 use super::management::{Exchange, Management};
 use super::publisher::Publisher;
 use super::subscription::{Subscription, Usage};
-use super::wait_queues::{self, Home};
+use super::wait_queues::{self, TargetQueue};
 use crate::broker::QueueStats;
 use crate::broker::backend::{
     Backend, Binding, BrokerFacts, Publish, Purpose, Routed, Survey, Tools, View, Visitor,
@@ -26,7 +26,7 @@ use crate::broker::topology::BindingSpec;
 use crate::broker::topology::standard::standard_queue;
 use crate::clock::SystemClock;
 use crate::codec::queue::dead_letter_queue;
-use crate::drivers::rabbitmq::delay::{Found, Way, WayBuilder};
+use crate::drivers::rabbitmq::delay::{DelayPath, DelayPathBuilder, FoundWaitQueues};
 use crate::drivers::rabbitmq::facts::keyed;
 use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::restore::lock::Locking;
@@ -34,7 +34,7 @@ use crate::drivers::rabbitmq::restore::{Restorer, log_notices};
 use crate::drivers::rabbitmq::rules::declaration::{
     DeadLetterTarget, Declaration, purpose_of, stream_refused,
 };
-use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, Sorting, needs_guard};
+use crate::drivers::rabbitmq::rules::priority_guard::{PriorityFacts, PriorityGuard, needs_guard};
 use crate::drivers::rabbitmq::rules::refuse_reserved_name;
 use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
 use crate::drivers::shared::facts::BrokerKind;
@@ -50,7 +50,7 @@ pub(super) struct Amqp10Backend {
     publisher: Arc<Publisher>,
     claims: Arc<Claims>,
     restorer: Arc<Restorer>,
-    ways: Arc<WayBuilder>,
+    delay_paths: Arc<DelayPathBuilder>,
     priorities: PriorityGuard<Arguments>,
     /// Also finishes wait queues.
     restorer_task: Arc<AbortOnDropHandle<()>>,
@@ -65,8 +65,8 @@ impl Amqp10Backend {
         let claims = Arc::default();
         let declarer = Arc::new(Declarer { server: Arc::clone(&server), claims: Arc::clone(&claims) });
         let restorer = Arc::new(Restorer::new(declarer, Arc::clone(&server.dialer), log_notices!(LOG)));
-        let ways = Arc::default();
-        let finish = wait_queues::finish(Arc::clone(&ways), Arc::clone(&server), Arc::clone(&claims));
+        let delay_paths = Arc::default();
+        let finish = wait_queues::finish(Arc::clone(&delay_paths), Arc::clone(&server), Arc::clone(&claims));
         let restore = join(Arc::clone(&restorer).run(), finish).map(drop);
         let restorer_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(restore)));
         Self {
@@ -75,7 +75,7 @@ impl Amqp10Backend {
             publisher,
             claims,
             restorer,
-            ways,
+            delay_paths,
             restorer_task,
             closing: TaskTracker::new(),
         }
@@ -96,7 +96,7 @@ impl Amqp10Backend {
             has_claimed: false.into(),
             exchange: TopicExchange::default(),
             restorer: Arc::clone(&self.restorer),
-            ways: Arc::clone(&self.ways),
+            delay_paths: Arc::clone(&self.delay_paths),
             _restorer_task: Arc::clone(&self.restorer_task),
             registration: None.into(),
             closing: if purpose == Usage::Browse { self.closing.clone() } else { TaskTracker::new() },
@@ -109,18 +109,21 @@ impl Amqp10Backend {
     }
 
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
-        if !message.is_copy() || !Way::is_needed(queue, &message) {
+        if !message.is_copy() || !DelayPath::is_needed(queue, &message) {
             return self.publisher.publish(queue, &message).await;
         }
-        let (home, way) =
-            (Home { server: &self.server, queue, owner: self.claims.slot(queue) }, Way::back_to(queue));
-        Box::pin(home.send(&self.ways, &self.publisher, queue, &way, &message, OnOutage::Wait)).await
+        let (target, path) = (
+            TargetQueue { server: &self.server, queue, owner: self.claims.slot(queue) },
+            DelayPath::back_to(queue),
+        );
+        Box::pin(target.send(&self.delay_paths, &self.publisher, queue, &path, &message, OnOutage::Wait))
+            .await
     }
 
     async fn open_exclusive(&self, name: &str, exclusive: Exclusive) -> Result<Arc<dyn MessageSource>> {
         let view = View { queue: name, options: &SourceOptions::default() };
         let driver = self.driver(self.subscription(view, Usage::Own(exclusive)));
-        driver.occupy().await?;
+        driver.create_and_consume().await?;
         open_source(driver).await
     }
 }
@@ -148,10 +151,10 @@ impl Backend for Amqp10Backend {
             if !needs_guard(queue, &message) {
                 return self.send(queue, message).await;
             }
-            let look =
+            let inspect =
                 |previous: Option<_>| Box::pin(Arguments::find(&self.server, queue, previous.is_none()));
-            let (limit, send) = (self.server.options.publish_limit, |message| self.send(queue, message));
-            Box::pin(self.priorities.publish(queue, message, limit, look, send)).await
+            let (limit, send) = (self.server.options.publish_timeout, |message| self.send(queue, message));
+            Box::pin(self.priorities.publish(queue, message, limit, inspect, send)).await
         })
     }
 
@@ -213,7 +216,7 @@ impl Backend for Amqp10Backend {
             // A missing exchange would end the session that holds the lock.
             let waits = match wait_queues::find(&mut self.manage("delete queue"), queue).await {
                 // The broker shows them only to a user who may use them.
-                Err(error) if is_forbidden(&error) => Found::new(queue),
+                Err(error) if is_forbidden(&error) => FoundWaitQueues::new(queue),
                 found => found?,
             };
             // Their messages would reach the next queue of this name.
@@ -427,10 +430,10 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
 pub(super) struct Arguments(Option<Headers>);
 
 impl Arguments {
-    pub(super) async fn find(server: &Server, queue: &str, is_first_look: bool) -> Result<Self> {
+    pub(super) async fn find(server: &Server, queue: &str, is_first_inspection: bool) -> Result<Self> {
         match Management::new(server, "publish").describe(queue).await {
             Err(error) if is_forbidden(&error) => {
-                if is_first_look {
+                if is_first_inspection {
                     tracing::info!(
                         target: LOG, queue,
                         "cannot check whether the queue honours priorities, because its arguments are hidden from \
@@ -444,7 +447,7 @@ impl Arguments {
     }
 }
 
-impl Sorting for Arguments {
+impl PriorityFacts for Arguments {
     fn levels(&self) -> Option<Levels> {
         // This driver connects to no release before 4.3.
         self.0.as_ref().map(|arguments| Levels::of(arguments, None))

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use super::driver::Amqp10Driver;
-use super::link::is_spent;
+use super::link::is_over_limit;
 use super::management::{Access, Management};
 use super::names;
 use crate::broker::backend::{View, Visitor};
 use crate::clock::{SystemClock, within};
-use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, spent_letter_not_copied};
-use crate::drivers::rabbitmq::rules::{Depth, Extent};
+use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, over_limit_letter_not_copied};
+use crate::drivers::rabbitmq::rules::{Depth, ScanRange};
 use crate::engine::{Credit, Driver, Fetch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::Prefetch;
 
 /// A scan ends if no message arrives for this time, because another consumer took the rest.
-const BROWSE_LIMIT: Duration = Duration::from_secs(1);
+const BROWSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn scan<'a>(
     manage: impl Fn() -> Management<'a>,
@@ -30,17 +30,17 @@ pub(super) async fn scan<'a>(
         return Err(browsing_refused(queue));
     }
     let Depth { messages, has_consumers } = node.count(queue).await?;
-    // The broker can drop each spent letter that is taken and not copied, so the first one must be the last.
-    let may_be_spent = options.dead_letters_of(queue) == queue
+    // The broker can drop each over-limit letter that is taken and not copied, so the first one must be the last.
+    let may_be_over_limit = options.dead_letters_of(queue) == queue
         && described.declaration.text("x-queue-type") != Some("classic");
     let cannot_copy =
-        may_be_spent && !matches!(node.try_writing(names::queue(queue)).await, Ok(Access::Granted));
+        may_be_over_limit && !matches!(node.try_writing(names::queue(queue)).await, Ok(Access::Granted));
     let largest_page = if cannot_copy { 1 } else { usize::MAX };
     drop(node);
     let count = usize::try_from(messages).unwrap_or(usize::MAX);
     let fail = |kind| Error::new(kind, "browse").with_context("queue", queue);
     let limits = Prefetch::default().with_bytes(usize::MAX).with_ordered(true);
-    let (mut extent, mut first, mut asked) = (Extent::new(count), None, 0);
+    let (mut extent, mut first, mut asked) = (ScanRange::new(count), None, 0);
     while let wanted @ 1.. = visitor.wanted().min(extent.left()).min(largest_page) {
         if extent.read() >= asked {
             asked = extent.read() + wanted;
@@ -51,13 +51,13 @@ pub(super) async fn scan<'a>(
             return Err(fail(ErrorKind::Disconnected));
         }
         let fetched = driver.fetch(Fetch { max: asked - extent.read(), bytes: usize::MAX }).await?;
-        if fetched.is_empty() && within(&SystemClock, BROWSE_LIMIT, driver.wait()).await.is_none() {
+        if fetched.is_empty() && within(&SystemClock, BROWSE_TIMEOUT, driver.wait()).await.is_none() {
             break;
         }
-        // The driver passes a spent letter on only if its copy has failed.
-        if may_be_spent && fetched.iter().any(|(letter, token)| is_spent(letter, token)) {
+        // The driver passes an over-limit letter on only if its copy has failed.
+        if may_be_over_limit && fetched.iter().any(|(letter, token)| is_over_limit(letter, token)) {
             driver.close().await?;
-            return Err(spent_letter_not_copied(queue));
+            return Err(over_limit_letter_not_copied(queue));
         }
         for (message, token) in fetched {
             first.get_or_insert(token);

@@ -26,7 +26,7 @@ use crate::source::SourceOptions;
 /// The time for which a forbidden test is not repeated, because the broker logs each refusal.
 const REFUSAL_TIME: Duration = Duration::from_secs(15 * 60);
 
-/// The result of the last look that the broker has answered.
+/// The result of the last check that the broker has answered.
 #[derive(Default)]
 pub(super) struct Checks {
     seen: Mutex<Option<Seen>>,
@@ -51,7 +51,7 @@ impl Checks {
         self.seen.lock()
     }
 
-    /// Returns a property of the queue, or `None` if the broker has had an alarm at each look.
+    /// Returns a property of the queue, or `None` if the broker has had an alarm at each check.
     pub(super) fn read<T>(&self, property: impl FnOnce(&Declaration) -> T) -> Option<T> {
         self.lock().as_ref().map(|seen| property(&seen.queue.declaration))
     }

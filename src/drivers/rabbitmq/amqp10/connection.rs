@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::options::{ANSWER_LIMIT, Options};
+use super::options::{Options, REPLY_TIMEOUT};
 use super::wire::Session;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::rules::risks::RiskLog;
@@ -41,7 +41,7 @@ impl Server {
             let open = |host| async move {
                 Session::open(socket::open(&host, encryption.as_ref()).await?, login.clone(), options).await
             };
-            self.dialer.any(&options.hosts, options.connect_limit, open).await
+            self.dialer.any(&options.hosts, options.connect_timeout, open).await
         });
         opened.await.map_err(|error| self.dialer.reconsider(error))
     }
@@ -60,8 +60,11 @@ pub(super) fn report_end(watch: &Watch, error: &Error) {
 }
 
 /// Waits for the broker, for at most 5 s.
-pub(super) async fn in_time<T>(operation: &'static str, reply: impl Future<Output = Result<T>>) -> Result<T> {
-    let reply = within(&SystemClock, ANSWER_LIMIT, reply).await;
+pub(super) async fn with_timeout<T>(
+    operation: &'static str,
+    reply: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let reply = within(&SystemClock, REPLY_TIMEOUT, reply).await;
     reply.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
 }
 
@@ -71,5 +74,5 @@ pub(super) async fn from_queue<T>(
     queue: &str,
     reply: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    within(&SystemClock, ANSWER_LIMIT, reply).await.unwrap_or_else(|| Err(unanswered(operation, queue)))
+    within(&SystemClock, REPLY_TIMEOUT, reply).await.unwrap_or_else(|| Err(unanswered(operation, queue)))
 }

@@ -18,21 +18,21 @@ use super::link::{Link, Slot, Token};
 use super::management::Management;
 use super::publisher::Publisher;
 use super::subscription::{Receiver, Subscription, Usage};
-use super::wait_queues::Home;
+use super::wait_queues::TargetQueue;
 use super::{names, retry_marker};
 use crate::broker::backend::View;
 use crate::broker::topology::standard::standard_queue;
 use crate::broker::topology::subscriber_stem;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, within};
 use crate::codec::queue::missing;
-use crate::drivers::rabbitmq::delay::{Group, Way, WayBuilder};
+use crate::drivers::rabbitmq::delay::{DelayPath, DelayPathBuilder, Group};
 use crate::drivers::rabbitmq::facts::keyed;
 use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
 use crate::drivers::rabbitmq::rules::declaration::Declaration;
 use crate::drivers::rabbitmq::rules::late_returns::{DELIVERY_TIME, out_of_order};
 use crate::drivers::rabbitmq::rules::{
-    self, ANNOTATION, ATTEMPT, REQUEUED_OUT_OF_ORDER, STEP_LIMIT, UNSETTLED, counted_for, owner_header,
+    self, ANNOTATION, ATTEMPT, REQUEUED_OUT_OF_ORDER, STEP_TIMEOUT, UNSETTLED, counted_for, owner_header,
     take_requeued, unanswered,
 };
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
@@ -74,7 +74,7 @@ impl Amqp10Driver {
     }
 
     /// Creates an exclusive queue at once, so that the caller gets the error.
-    pub(super) async fn occupy(&self) -> Result<()> {
+    pub(super) async fn create_and_consume(&self) -> Result<()> {
         // The errors of a connect count as transient, but a missing permission or a name that is in use will last.
         self.receiver.get().await.map(drop).map_err(|error| {
             let lasts = error.is_for_missing_permission()
@@ -120,8 +120,8 @@ impl Amqp10Driver {
         Ok(receiver)
     }
 
-    async fn replace_spent(&self, receiver: &Receiver) -> Result<()> {
-        replace_spent_letters(&self.subscription.queue, &receiver.slot, &self.publisher).await
+    async fn replace_over_limit(&self, receiver: &Receiver) -> Result<()> {
+        replace_over_limit_letters(&self.subscription.queue, &receiver.slot, &self.publisher).await
     }
 
     /// Closes the link, and deletes an exclusive queue.
@@ -129,9 +129,11 @@ impl Amqp10Driver {
         let (session, Subscription { server, purpose, queue, .. }) =
             (link.close().await?, &*self.subscription);
         if *purpose == Usage::Own(Exclusive::Claim)
-            && let Err(error) =
-                Box::pin(WayBuilder::release_claim(queue, Home { server, queue, owner: None }.commands()))
-                    .await
+            && let Err(error) = Box::pin(DelayPathBuilder::release_claim(
+                queue,
+                TargetQueue { server, queue, owner: None }.commands(),
+            ))
+            .await
         {
             tracing::debug!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
@@ -149,13 +151,13 @@ impl Amqp10Driver {
 }
 
 /// The settlement of a batch. Its dead letters share their requests to the broker.
-struct Settling<'a> {
+struct Settlement<'a> {
     driver: &'a Amqp10Driver,
     receiver: &'a Receiver,
     is_moved: OnceCell<Result<bool>>,
 }
 
-impl Settling<'_> {
+impl Settlement<'_> {
     async fn settle(&self, token: &Token, action: &Action) -> Result<()> {
         let outcome: DeliveryState = match action {
             _ if token.has_lost_its_link() => return Err(Error::new(ErrorKind::Stale, "settle")),
@@ -217,21 +219,25 @@ impl Settling<'_> {
         let name = &subscription.queue;
         let queue = self.receiver.description.get().map_or(name, |description| &description.name);
         let copy = &counted_for(&message.clone().with_unsettled_deliveries(0), queue);
-        let stored = if delay.is_zero() && !Way::is_needed(queue, copy) {
+        let stored = if delay.is_zero() && !DelayPath::is_needed(queue, copy) {
             publisher.publish_for(name, &names::queue(queue), copy, OnOutage::Fail).await
         } else {
             let group = if exclusive == Exclusive::Subscriber { Group::Temporary(0) } else { Group::Usual };
-            let home =
-                Home { server: &subscription.server, queue, owner: Some(Arc::clone(&self.receiver.slot)) };
-            home.send(
-                &subscription.ways,
-                publisher,
-                name,
-                &Way::new(queue, delay, group),
-                copy,
-                OnOutage::Fail,
-            )
-            .await
+            let target = TargetQueue {
+                server: &subscription.server,
+                queue,
+                owner: Some(Arc::clone(&self.receiver.slot)),
+            };
+            target
+                .send(
+                    &subscription.delay_paths,
+                    publisher,
+                    name,
+                    &DelayPath::new(queue, delay, group),
+                    copy,
+                    OnOutage::Fail,
+                )
+                .await
         };
         match stored {
             // A requeue would repeat this attempt for ever.
@@ -246,7 +252,7 @@ impl Settling<'_> {
         if !self.receiver.slot.with(|link| link.read_arrived().map(|()| link.holds(token)))? {
             return Err(Error::new(ErrorKind::Stale, "settle"));
         }
-        // The copy would wait for its time limit, and hold up the messages that could end the alarm.
+        // The copy would wait for its timeout, and hold up the messages that could end the alarm.
         if self.receiver.slot.with(|link| Ok(link.is_blocked()))? {
             return Err(in_alarm(operation));
         }
@@ -398,7 +404,7 @@ impl Driver for Amqp10Driver {
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let receiver = self.connected("receive")?;
-        self.replace_spent(&receiver).await?;
+        self.replace_over_limit(&receiver).await?;
         let has_late_returns = receiver.slot.with(|link| {
             link.read_arrived()?;
             Ok(link.late_returns.is_found())
@@ -430,8 +436,8 @@ impl Driver for Amqp10Driver {
             receiver.slot.flush_soon();
             return results;
         }
-        let settling = Settling { driver: self, receiver, is_moved: OnceCell::new() };
-        Ok(join_all(batch.iter().map(|(token, action)| settling.settle(token, action))).await)
+        let settlement = Settlement { driver: self, receiver, is_moved: OnceCell::new() };
+        Ok(join_all(batch.iter().map(|(token, action)| settlement.settle(token, action))).await)
     }
 
     async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
@@ -474,7 +480,7 @@ impl Driver for Amqp10Driver {
         };
         slot.flush()?;
         if surplus.is_some() {
-            // Messages may still be on their way.
+            // Messages may still be in transit.
             from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
         }
         if count == 0 && limits.ordered {
@@ -494,7 +500,7 @@ impl Driver for Amqp10Driver {
         if slot.lock().as_ref().is_none_or(|link| link.credit > 0) {
             return Ok(());
         }
-        self.replace_spent(receiver).await?;
+        self.replace_over_limit(receiver).await?;
         slot.set_released(false); // keeps the link open for the reply
         slot.with(|link| link.queue_release(0))?;
         slot.flush()?;
@@ -511,7 +517,7 @@ impl Driver for Amqp10Driver {
         let receiver = self.receiver.close();
         if let Some(receiver) = &receiver {
             // This fails only if the link has ended, and its messages have returned.
-            let _ = self.replace_spent(receiver).await;
+            let _ = self.replace_over_limit(receiver).await;
         }
         drop(self.subscription.registration.lock().take());
         if self.subscription.purpose == Usage::Own(Exclusive::Claim) {
@@ -609,7 +615,7 @@ pub(super) async fn keep_order(
 async fn take_step(queue: &str, slot: &Slot, most: usize) -> Result<bool> {
     slot.with(|link| link.queue_credit(most))?;
     slot.flush()?;
-    within(&SystemClock, STEP_LIMIT, slot.wait_until(|link| link.credit == 0)).await.transpose()?;
+    within(&SystemClock, STEP_TIMEOUT, slot.wait_until(|link| link.credit == 0)).await.transpose()?;
     slot.with(|link| link.queue_credit(0))?;
     slot.flush()?;
     from_queue("release", queue, slot.wait_until(|link| link.confirmed)).await?;
@@ -625,13 +631,18 @@ pub(super) fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now:
     if message.deleted_at().is_some_and(|time| time < now) { message.with_retention(None) } else { message }
 }
 
-/// Replaces the spent letters that have arrived. Passes one on if its copy fails.
-pub(super) async fn replace_spent_letters(queue: &str, slot: &Slot, publisher: &Publisher) -> Result<()> {
-    let spent = slot.with(Link::take_spent)?;
-    if spent.is_empty() {
+/// Replaces the over-limit letters that have arrived. Passes one on if its copy fails.
+pub(super) async fn replace_over_limit_letters(
+    queue: &str,
+    slot: &Slot,
+    publisher: &Publisher,
+) -> Result<()> {
+    let over_limit = slot.with(Link::take_over_limit)?;
+    if over_limit.is_empty() {
         return Ok(());
     }
-    let copies = Vec::from_iter(spent.iter().map(|(letter, _)| letter.clone().with_unsettled_deliveries(0)));
+    let copies =
+        Vec::from_iter(over_limit.iter().map(|(letter, _)| letter.clone().with_unsettled_deliveries(0)));
     let published = join_all(copies.iter().map(|copy| publisher.publish_copy(queue, copy))).await;
     if let Some(error) = published.iter().find_map(|result| result.as_ref().err()) {
         tracing::warn!(
@@ -641,8 +652,8 @@ pub(super) async fn replace_spent_letters(queue: &str, slot: &Slot, publisher: &
         );
     }
     slot.with(|link| {
-        for ((letter, token), result) in spent.into_iter().zip(published) {
-            link.end_spent(letter, token, result.is_ok());
+        for ((letter, token), result) in over_limit.into_iter().zip(published) {
+            link.end_over_limit(letter, token, result.is_ok());
         }
         Ok(())
     })?;

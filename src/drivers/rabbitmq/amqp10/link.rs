@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
-use super::connection::{LOG, in_time, report_end};
+use super::connection::{LOG, report_end, with_timeout};
 use super::decode::decode;
 use super::errors::{ended, lost};
 use super::message::read;
@@ -36,8 +36,8 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter, Prefetch};
 
-/// The time limit for closing. It is long, because the reply follows all messages that are on their way.
-const CLOSE_LIMIT: Duration = Duration::from_secs(20);
+/// The timeout for closing. It is long, because the reply follows all messages that are in transit.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The limit for messages that the broker sends before they are fetched. At most this many arrive in a round trip.
 const MAX_AHEAD: usize = 1_000;
@@ -46,10 +46,10 @@ const MAX_AHEAD: usize = 1_000;
 const RENEWALS: usize = 8;
 
 /// After this time without a fetch, surplus messages are requeued.
-const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// After this time without the reply to a heartbeat, the queue counts as unavailable.
-const SILENCE_LIMIT: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Acks wait for this time, so that one write sends many.
 const ACK_DELAY: Duration = Duration::from_millis(1);
@@ -65,7 +65,7 @@ const LONGEST_TIMEOUT: u32 = u32::MAX;
 
 /// The way in which a link reads its queue.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Reading {
+pub(super) struct LinkOptions {
     pub(super) has_dead_letters: bool,
     /// The milliseconds with which the link replaces the broker's `consumer_timeout`.
     pub(super) own_timeout: Option<i64>,
@@ -88,7 +88,7 @@ impl Token {
 }
 
 /// Returns true for a dead letter that still has the count with which it has exceeded a delivery limit. That of a copy is 0.
-pub(super) fn is_spent(letter: &Message, token: &Token) -> bool {
+pub(super) fn is_over_limit(letter: &Message, token: &Token) -> bool {
     token.returned > Some(0) && has_exceeded_limit(letter)
 }
 
@@ -103,7 +103,7 @@ pub(super) struct Link {
     /// The numbers of the deliveries that were fetched and not settled.
     fetched: HashSet<u32>,
     /// The [spent](super::driver) letters that have arrived. They count as fetched.
-    spent: Vec<(Message, Token)>,
+    over_limit: Vec<(Message, Token)>,
     /// True from the replacement of such a letter until the next window, which asks for its copy.
     has_replaced: bool,
     /// The time of the last fetch.
@@ -132,8 +132,8 @@ pub(super) struct Link {
 
 impl Link {
     /// Opens a link that gets no messages yet.
-    pub(super) async fn attach(mut session: Session, queue: &str, reading: Reading) -> Result<Self> {
-        let properties = reading.own_timeout.map(|millis| {
+    pub(super) async fn attach(mut session: Session, queue: &str, link_options: LinkOptions) -> Result<Self> {
+        let properties = link_options.own_timeout.map(|millis| {
             let millis = Value::Uint(u32::try_from(millis).unwrap_or(LONGEST_TIMEOUT));
             [(Symbol::from("rabbitmq:consumer-timeout"), millis)].into_iter().collect()
         });
@@ -154,7 +154,7 @@ impl Link {
             requests: OpenRequests::default(),
             arrived: Pushed::new(),
             fetched: HashSet::new(),
-            spent: Vec::new(),
+            over_limit: Vec::new(),
             has_replaced: false,
             fetched_at: SystemClock.now(),
             acked: Vec::new(),
@@ -163,7 +163,7 @@ impl Link {
             credit: 0,
             confirmed: true,
             asked_at: None,
-            reads_dead_letters: reading.has_dead_letters,
+            reads_dead_letters: link_options.has_dead_letters,
             late_returns: LateReturns::default(),
             has_timed_out: false,
             is_among_requeued: false,
@@ -173,18 +173,18 @@ impl Link {
     }
 
     pub(super) fn has_arrivals(&self) -> bool {
-        !self.arrived.is_empty() || !self.spent.is_empty() || self.has_replaced
+        !self.arrived.is_empty() || !self.over_limit.is_empty() || self.has_replaced
     }
 
-    pub(super) fn take_spent(&mut self) -> Result<Vec<(Message, Token)>> {
+    pub(super) fn take_over_limit(&mut self) -> Result<Vec<(Message, Token)>> {
         if self.reads_dead_letters {
             self.read_arrived()?;
         }
-        Ok(take(&mut self.spent))
+        Ok(take(&mut self.over_limit))
     }
 
-    /// Acks a spent letter that has a copy. Any other one can be fetched.
-    pub(super) fn end_spent(&mut self, letter: Message, token: Token, has_copy: bool) {
+    /// Acks an over-limit letter that has a copy. Any other one can be fetched.
+    pub(super) fn end_over_limit(&mut self, letter: Message, token: Token, has_copy: bool) {
         // Otherwise, the broker has taken it back.
         if self.end(&token).is_ok() {
             self.has_replaced |= has_copy;
@@ -203,7 +203,7 @@ impl Link {
 
     /// Returns true if the queue has owed a reply for too long.
     pub(super) fn is_silent(&self) -> bool {
-        self.asked_at.is_some_and(|time| after(time, SILENCE_LIMIT) <= SystemClock.now())
+        self.asked_at.is_some_and(|time| after(time, SILENCE_TIMEOUT) <= SystemClock.now())
     }
 
     /// Returns the time between two calls of [`queue_heartbeat`](Self::queue_heartbeat).
@@ -226,7 +226,7 @@ impl Link {
         self.has_replaced = false;
         let wanted = count.saturating_sub(self.fetched.len()).min(MAX_AHEAD);
         let coming = self.arrived.len() + self.credit as usize;
-        let is_slow = after(self.fetched_at, LONGEST_SURPLUS) <= SystemClock.now();
+        let is_slow = after(self.fetched_at, SURPLUS_TIMEOUT) <= SystemClock.now();
         let falls = wanted < coming && (is_slow || count * 4 < self.fetched.len() + coming);
         if self.arrived.has_overflow() {
             // Further messages would overtake the ones that must return.
@@ -389,9 +389,9 @@ impl Link {
             }
         };
         let token = Token { link: Arc::downgrade(&self.alive), delivery, returned };
-        if self.reads_dead_letters && is_spent(&message, &token) {
+        if self.reads_dead_letters && is_over_limit(&message, &token) {
             self.fetched.insert(delivery);
-            self.spent.push((message, token));
+            self.over_limit.push((message, token));
         } else {
             self.arrived.push(message, token);
         }
@@ -451,11 +451,12 @@ impl Link {
 
     /// Reads all frames that have arrived, and wakes the task that waits for messages.
     pub(super) fn read_arrived(&mut self) -> Result<()> {
-        let (waker, known) = (self.waker.clone(), (self.arrived.len(), self.spent.len(), self.confirmed));
+        let (waker, known) =
+            (self.waker.clone(), (self.arrived.len(), self.over_limit.len(), self.confirmed));
         if let Poll::Ready(ended) = self.poll_until(&mut Context::from_waker(&waker), |_| false) {
             return ended;
         }
-        if (self.arrived.len(), self.spent.len(), self.confirmed) != known {
+        if (self.arrived.len(), self.over_limit.len(), self.confirmed) != known {
             waker.wake();
         }
         Ok(())
@@ -467,7 +468,7 @@ impl Link {
             poll_fn(|context| self.poll_flush(context)).await?;
             self.session.detach(0).await
         };
-        within(&SystemClock, CLOSE_LIMIT, closed)
+        within(&SystemClock, CLOSE_TIMEOUT, closed)
             .await
             .ok_or_else(|| Error::new(ErrorKind::Timeout, "close"))??;
         Ok(self.session)
@@ -535,7 +536,7 @@ impl Slot {
                 }
             }
         };
-        in_time(operation, read).await
+        with_timeout(operation, read).await
     }
 
     /// Sets if the link closes as soon as its messages are settled.

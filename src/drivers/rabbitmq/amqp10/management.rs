@@ -5,7 +5,7 @@ use std::time::Duration;
 use fe2o3_amqp::types::performatives::Attach;
 use fe2o3_amqp::types::primitives::Value;
 
-use super::connection::{LOG, Server, in_time};
+use super::connection::{LOG, Server, with_timeout};
 use super::errors::{forbidden, in_alarm, is_forbidden, lost};
 use super::message::read_value;
 use super::names;
@@ -72,7 +72,7 @@ impl<'a> Management<'a> {
     pub(super) async fn into_session(mut self) -> Result<Session> {
         let mut session = self.session.take().ok_or_else(|| lost("the session has ended"))?;
         for handle in [0, 1] {
-            in_time(self.operation, session.detach(handle)).await?;
+            with_timeout(self.operation, session.detach(handle)).await?;
         }
         Ok(session)
     }
@@ -249,7 +249,7 @@ impl<'a> Management<'a> {
             session.attach(Attach { name: "windlass-probe".to_owned(), ..link }).await?;
             session.detach(PROBE).await
         };
-        match in_time(self.operation, probed).await {
+        match with_timeout(self.operation, probed).await {
             Ok(()) => {
                 self.session = Some(session);
                 Ok(Access::Granted)
@@ -277,7 +277,7 @@ impl<'a> Management<'a> {
             return Err(in_alarm(self.operation));
         }
         request.queue(&mut session, 0)?;
-        let response = in_time(self.operation, Response::receive(&mut session)).await?;
+        let response = with_timeout(self.operation, Response::receive(&mut session)).await?;
         self.session = Some(session);
         Ok(response)
     }
@@ -302,7 +302,7 @@ impl<'a> Management<'a> {
         }
         let mut session = self.take_session().await?;
         let link = Attach { name: "windlass-lock".to_owned(), ..receiving(LOCK, names::queue(&lock.name)) };
-        in_time(self.operation, session.attach(link)).await?;
+        with_timeout(self.operation, session.attach(link)).await?;
         (self.session, self.lock) = (Some(session), Some(lock.name.clone()));
         if self.describe(&lock.name).await?.consumers == 1 {
             return Ok(Attempt::Acquired);
@@ -329,7 +329,7 @@ impl Locking for Management<'_> {
     async fn release_lock(&mut self) {
         let Some(name) = self.lock.take() else { return };
         let Some(mut session) = self.session.take() else { return };
-        match in_time(self.operation, session.detach(LOCK)).await {
+        match with_timeout(self.operation, session.detach(LOCK)).await {
             Ok(()) => self.session = Some(session),
             Err(error) => tracing::debug!(
                 target: LOG, queue = name, error = %Escaped(Chain(&error)),

@@ -11,8 +11,8 @@ use crate::error::Result;
 use crate::network::tls::{Encryption, Trust};
 use crate::network::url::Address;
 
-/// The time limit for one reply of the broker, and the default for connecting to a host and for publishing.
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+/// The timeout for one reply of the broker, and the default for connecting to a host and for publishing.
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The default time between two signs of life.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(10);
@@ -24,8 +24,8 @@ pub(super) struct Options {
     pub(super) name: String,
     /// A connection is lost after twice this time without a frame. Zero turns the check off.
     pub(super) heartbeat: Duration,
-    pub(super) connect_limit: Duration,
-    pub(super) publish_limit: Duration,
+    pub(super) connect_timeout: Duration,
+    pub(super) publish_timeout: Duration,
     certificate_login: bool,
     endpoint: Endpoint,
 }
@@ -53,8 +53,8 @@ impl Options {
             virtual_host: virtual_host.unwrap_or("/").to_owned(),
             name: name.unwrap_or_else(|| "windlass".to_owned()),
             heartbeat: heartbeat_seconds.map_or(HEARTBEAT, |seconds| Duration::from_secs(seconds.into())),
-            connect_limit: connect_timeout_ms.map_or(ANSWER_LIMIT, Duration::from_millis),
-            publish_limit: endpoint.publish_timeout.unwrap_or(ANSWER_LIMIT),
+            connect_timeout: connect_timeout_ms.map_or(REPLY_TIMEOUT, Duration::from_millis),
+            publish_timeout: endpoint.publish_timeout.unwrap_or(REPLY_TIMEOUT),
             certificate_login,
             endpoint,
         })
@@ -83,7 +83,7 @@ fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
     let options = Options::new(Endpoint::new(Settings::new("amqp10://host")).unwrap()).unwrap();
-    assert_row(&["AMQP 1.0", &time(options.publish_limit), "none"]);
+    assert_row(&["AMQP 1.0", &time(options.publish_timeout), "none"]);
     assert_row(&["AMQP 1.0", "`heartbeat`", &time(options.heartbeat)]);
-    assert_row(&["AMQP 1.0", "`connection_timeout`", &time(options.connect_limit)]);
+    assert_row(&["AMQP 1.0", "`connection_timeout`", &time(options.connect_timeout)]);
 }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::connection::{Server, in_time, report_end};
+use super::connection::{Server, report_end, with_timeout};
 use super::errors::{ALARM, ended, explain, in_alarm, is_forbidden, lost};
 use super::message::write;
 use super::names;
@@ -53,8 +53,8 @@ const DIRECT_REPLY: &str = "amq.rabbitmq.reply-to.";
 /// The limit for messages that wait for one connection, or for their outcome.
 pub(super) const MAX_UNCONFIRMED: u32 = 512;
 
-/// The shortest silence for which a host is left. Below the default time limit, so that one failed publish is enough.
-const SILENCE_LIMIT: Duration = Duration::from_secs(3);
+/// The shortest silence for which a host is left. Below the default timeout, so that one failed publish is enough.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The connection for one queue or exchange.
 struct Destination {
@@ -153,7 +153,7 @@ impl Publisher {
         let places = u32::try_from(message.body().len() / BYTES_PER_PLACE).unwrap_or(u32::MAX);
         let route = Route { line: "", is_connected: &|| to.sender.current().is_some(), on_outage };
         let published =
-            to.window.publish(self.server.options.publish_limit, places, route, prepare, send).await;
+            to.window.publish(self.server.options.publish_timeout, places, route, prepare, send).await;
         published.map_err(|error| match error.kind() {
             ErrorKind::Disconnected if to.is_blocked() => in_alarm("publish"),
             _ => error,
@@ -220,7 +220,7 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
     })
 }
 
-/// A message on its way to the broker.
+/// A message in transit to the broker.
 pub(super) struct Outgoing {
     pub(super) address: String,
     /// The bytes that are not sent yet.
@@ -254,7 +254,7 @@ impl reconnect::Link for Sender {
 impl Sender {
     pub(super) async fn open(server: Arc<Server>) -> Result<Self> {
         let (mut session, host) = server.open().await?;
-        let attached = in_time("publish", session.attach(sending(0, None))).await?;
+        let attached = with_timeout("publish", session.attach(sending(0, None))).await?;
         let (messages, waiting) = mpsc::channel(MAX_UNCONFIRMED as usize);
         let (blocked, is_blocked) = watch::channel(false);
         let transfers = Transfers {
@@ -395,7 +395,7 @@ impl Transfers {
                 .unconfirmed
                 .front_mut()
                 .is_some_and(|(_, sent)| sent.outcome.poll_closed(context).is_ready())
-            && after(self.silent_since, SILENCE_LIMIT) <= SystemClock.now()
+            && after(self.silent_since, SILENCE_TIMEOUT) <= SystemClock.now()
     }
 
     /// Reports the beginning or the end of an alarm.

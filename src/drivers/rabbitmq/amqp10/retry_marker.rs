@@ -4,12 +4,12 @@ use std::future::poll_fn;
 
 use bytes::Bytes;
 
-use super::connection::{Server, in_time};
+use super::connection::{Server, with_timeout};
 use super::errors::is_forbidden;
-use super::link::{Link, Reading, Token};
+use super::link::{Link, LinkOptions, Token};
 use super::management::Management;
 use super::publisher::Publisher;
-use crate::drivers::rabbitmq::rules::retry_marker::{MOST_TEXTS, name, spec};
+use crate::drivers::rabbitmq::rules::retry_marker::{MAX_MESSAGES, name, spec};
 use crate::engine::EditMarker;
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
@@ -67,18 +67,19 @@ struct Taken {
 /// Returns `None` if there is no marker.
 async fn take(operation: &'static str, server: &Server, marker: &str) -> Result<Option<Taken>> {
     let (session, _) = server.open().await?;
-    let mut link = match in_time(operation, Link::attach(session, marker, Reading::default())).await {
+    let mut link = match with_timeout(operation, Link::attach(session, marker, LinkOptions::default())).await
+    {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         attached => attached?,
     };
     // The link must end without credit, or it would get the message that a writer publishes next.
-    for credit in [MOST_TEXTS, 0] {
+    for credit in [MAX_MESSAGES, 0] {
         link.queue_credit(credit)?;
         link.queue_echo()?;
-        in_time(operation, poll_fn(|context| link.poll_flush(context))).await?;
-        in_time(operation, poll_fn(|context| link.poll_until(context, |link| link.confirmed))).await?;
+        with_timeout(operation, poll_fn(|context| link.poll_flush(context))).await?;
+        with_timeout(operation, poll_fn(|context| link.poll_until(context, |link| link.confirmed))).await?;
     }
-    let taken = link.fetch(MOST_TEXTS, usize::MAX).into_iter();
+    let taken = link.fetch(MAX_MESSAGES, usize::MAX).into_iter();
     let (texts, tokens) =
         taken.map(|(message, token)| (Bytes::copy_from_slice(message.body()), token)).unzip();
     Ok(Some(Taken { link, texts, tokens }))

@@ -10,15 +10,15 @@ use parking_lot::Mutex;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::checks::Checks;
-use super::connection::{LOG, Server, from_queue, in_time};
+use super::connection::{LOG, Server, from_queue, with_timeout};
 use super::errors::cut_off;
 use super::exclusive::{self, Claims, Exclusive, TopicExchange};
-use super::link::{Link, READ_INTERVAL, Reading, Slot, write_in_background};
+use super::link::{Link, LinkOptions, READ_INTERVAL, Slot, write_in_background};
 use super::management::{Description, Management};
-use super::options::ANSWER_LIMIT;
-use super::wait_queues::Home;
+use super::options::REPLY_TIMEOUT;
+use super::wait_queues::TargetQueue;
 use crate::clock::{Clock, SystemClock};
-use crate::drivers::rabbitmq::delay::WayBuilder;
+use crate::drivers::rabbitmq::delay::DelayPathBuilder;
 use crate::drivers::rabbitmq::restore::{Registration, Restorer};
 use crate::drivers::rabbitmq::rules::consumer_timeout::own_timeout;
 use crate::drivers::shared::connecting::reconnect;
@@ -60,7 +60,7 @@ pub(super) struct Subscription {
     pub(super) has_claimed: AtomicBool,
     pub(super) exchange: TopicExchange,
     pub(super) restorer: Arc<Restorer>,
-    pub(super) ways: Arc<WayBuilder>,
+    pub(super) delay_paths: Arc<DelayPathBuilder>,
     /// A source can outlive its backend.
     pub(super) _restorer_task: Arc<AbortOnDropHandle<()>>,
     /// Set while a consumer is open.
@@ -76,11 +76,11 @@ impl Subscription {
         let (session, host) = server.open().await.map_err(|error| self.fail_connect(error))?;
         let limits = *self.limits.lock();
         let timeout = self.checks.read(|found| own_timeout(Some(found), limits));
-        let reading = Reading {
+        let link_options = LinkOptions {
             has_dead_letters: options.dead_letters_of(queue) == *queue,
             own_timeout: timeout.unwrap_or_else(|| own_timeout(None, limits)),
         };
-        let link = Link::attach(session, queue, reading);
+        let link = Link::attach(session, queue, link_options);
         let link = from_queue("receive", queue, link).await.inspect_err(|error| {
             if error.kind() == ErrorKind::Timeout {
                 server.pass_over(&host);
@@ -90,7 +90,7 @@ impl Subscription {
     }
 
     /// Creates an exclusive queue on a new connection, and opens a link from it.
-    async fn occupy(&self, exclusive: Exclusive) -> Result<(Link, Address, Description)> {
+    async fn create_and_consume(&self, exclusive: Exclusive) -> Result<(Link, Address, Description)> {
         let Self { server, queue, .. } = self;
         let (session, host) = server.open().await?;
         let created = match exclusive {
@@ -102,7 +102,8 @@ impl Subscription {
                 server.pass_over(&host);
             }
         })?;
-        let link = in_time("receive", Link::attach(session, &description.name, Reading::default())).await?;
+        let link =
+            with_timeout("receive", Link::attach(session, &description.name, LinkOptions::default())).await?;
         Ok((link, host, description))
     }
 
@@ -112,8 +113,9 @@ impl Subscription {
             Usage::Browse => self.attach().await.map(|(link, host)| (link, host, None)),
             Usage::Own(exclusive) => {
                 // This future is large.
-                let (link, host, description) =
-                    Box::pin(self.occupy(exclusive)).await.map_err(|error| self.name_queue(error))?;
+                let (link, host, description) = Box::pin(self.create_and_consume(exclusive))
+                    .await
+                    .map_err(|error| self.name_queue(error))?;
                 Ok((link, host, Some(description)))
             }
             Usage::Consume => self.restore_and_consume().await,
@@ -183,7 +185,7 @@ impl Receiver {
     pub(super) async fn open(subscription: Arc<Subscription>) -> Result<Self> {
         let Subscription { server, queue, purpose, restorer, closing, .. } = &*subscription;
         let (link, host, description) = subscription.link().await?;
-        let heartbeat = link.heartbeat().min(ANSWER_LIMIT); // it also shows if the queue answers
+        let heartbeat = link.heartbeat().min(REPLY_TIMEOUT); // it also shows if the queue answers
         let watch = (*purpose != Usage::Browse).then(|| server.dialer.connected("consume", &host));
         let slot = Arc::new(Slot::new(link, watch, closing.clone()));
         if *purpose == Usage::Own(Exclusive::Claim) {
@@ -242,8 +244,8 @@ async fn rebind(slot: &Arc<Slot>, subscription: &Subscription) -> bool {
     let Subscription { server, queue, purpose, .. } = subscription;
     let owner = (*purpose == Usage::Own(Exclusive::Claim)).then(|| Arc::clone(slot));
     let bound = match owner {
-        Some(_) => WayBuilder::claim(queue, Home { server, queue, owner }.commands()).await,
-        None => WayBuilder::rebind(queue, Home { server, queue, owner }.commands()).await,
+        Some(_) => DelayPathBuilder::claim(queue, TargetQueue { server, queue, owner }.commands()).await,
+        None => DelayPathBuilder::rebind(queue, TargetQueue { server, queue, owner }.commands()).await,
     };
     let Err(error) = bound else { return true };
     tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot bind the queue for its delayed messages");

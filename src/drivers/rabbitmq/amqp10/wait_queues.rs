@@ -1,4 +1,4 @@
-//! Sends a message on its [way](Way) to a queue, and finds the wait queues.
+//! Sends a message on its [delay path](DelayPath) to a queue, and finds the wait queues.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::names;
 use super::publisher::Publisher;
 use crate::broker::topology::QueueSpec;
 use crate::drivers::rabbitmq::delay::{
-    Commands, DECLARE_WAIT_QUEUE, Found, Sender, Way, WayBuilder, possible_wait_queues,
+    Commands, DECLARE_WAIT_QUEUE, DelayPath, DelayPathBuilder, FoundWaitQueues, Sender, possible_wait_queues,
 };
 use crate::drivers::rabbitmq::restore::lock::{Attempt, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
@@ -21,61 +21,64 @@ use crate::drivers::shared::publishing::gate::OnOutage;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 
-/// The queue at the end of a way.
-pub(super) struct Home<'a> {
+/// The queue at the end of a delay path.
+pub(super) struct TargetQueue<'a> {
     pub(super) server: &'a Server,
     pub(super) queue: &'a str,
     /// The link of its source, if the queue is exclusive to that connection.
     pub(super) owner: Option<Arc<Slot>>,
 }
 
-impl<'a> Home<'a> {
+impl<'a> TargetQueue<'a> {
     /// Publishes on the connection for the queue or the topic `name`. Wait queues share it, because they come and go.
     pub(super) async fn send(
         self,
-        ways: &WayBuilder,
+        delay_paths: &DelayPathBuilder,
         publisher: &Publisher,
         name: &str,
-        way: &Way<'_>,
+        path: &DelayPath<'_>,
         message: &Message,
         on_outage: OnOutage,
     ) -> Result<()> {
-        names::check_key("publish", way.key(message))?;
-        let address = match way.exchange() {
-            Some(exchange) => names::route(&exchange, way.key(message)),
-            None => names::queue(&way.first_stop()),
+        names::check_key("publish", path.key(message))?;
+        let address = match path.exchange() {
+            Some(exchange) => names::route(&exchange, path.key(message)),
+            None => names::queue(&path.first_hop()),
         };
         let sender = match on_outage {
-            OnOutage::Wait => Sender::Publisher(self.server.options.publish_limit),
+            OnOutage::Wait => Sender::Publisher(self.server.options.publish_timeout),
             OnOutage::Fail => Sender::Source,
         };
-        let (queue, directed) = (self.queue, way.direct(message));
-        let publish = || publisher.publish_for(name, &address, &directed, on_outage);
-        ways.send(way, sender, self.commands(), publish).await.map_err(|error| {
+        let (queue, with_headers) = (self.queue, path.add_headers(message));
+        let publish = || publisher.publish_for(name, &address, &with_headers, on_outage);
+        delay_paths.send(path, sender, self.commands(), publish).await.map_err(|error| {
             if error.has_context("queue", queue) { error } else { error.with_context("queue", queue) }
         })
     }
 
-    /// Returns the I/O for the ways of this queue.
-    pub(super) fn commands(self) -> WayCommands<'a> {
-        WayCommands { node: Management::new(self.server, DECLARE_WAIT_QUEUE), home: self }
+    /// Returns the I/O for the delay paths of this queue.
+    pub(super) fn commands(self) -> DelayPathCommands<'a> {
+        DelayPathCommands { node: Management::new(self.server, DECLARE_WAIT_QUEUE), target: self }
     }
 }
 
 /// Creates the wait queues that their messages have not managed to create. Never returns.
-pub(super) async fn finish(ways: Arc<WayBuilder>, server: Arc<Server>, claims: Arc<Claims>) {
+pub(super) async fn finish(delay_paths: Arc<DelayPathBuilder>, server: Arc<Server>, claims: Arc<Claims>) {
     loop {
-        for unfinished in ways.next_unfinished().await {
-            let home =
-                Home { server: &server, queue: &unfinished.queue, owner: claims.slot(&unfinished.queue) };
-            ways.finish(&unfinished, home.commands()).await;
+        for unfinished in delay_paths.next_unfinished().await {
+            let target = TargetQueue {
+                server: &server,
+                queue: &unfinished.queue,
+                owner: claims.slot(&unfinished.queue),
+            };
+            delay_paths.finish(&unfinished, target.commands()).await;
         }
     }
 }
 
 /// Finds the wait queues of a queue by their arguments, because another program can have a queue of such a name.
-pub(super) async fn find(node: &mut Management<'_>, queue: &str) -> Result<Found> {
-    let mut found = Found::new(queue);
+pub(super) async fn find(node: &mut Management<'_>, queue: &str) -> Result<FoundWaitQueues> {
+    let mut found = FoundWaitQueues::new(queue);
     for possible in possible_wait_queues(queue) {
         if !has_exchange(node, &possible.entrance).await? {
             continue;
@@ -100,12 +103,12 @@ async fn has_exchange(node: &mut Management<'_>, exchange: &str) -> Result<bool>
     Ok(!matches!(node.try_writing(names::exchange(exchange)).await?, Access::Missing))
 }
 
-pub(super) struct WayCommands<'a> {
+pub(super) struct DelayPathCommands<'a> {
     node: Management<'a>,
-    home: Home<'a>,
+    target: TargetQueue<'a>,
 }
 
-impl WayCommands<'_> {
+impl DelayPathCommands<'_> {
     async fn declare_one(&mut self, object: &Object) -> Result<()> {
         let has_own_settings = match object {
             Object::Exchange(exchange) => {
@@ -114,7 +117,7 @@ impl WayCommands<'_> {
             Object::Queue(queue) => self.node.put_queue(queue).await?,
             Object::Binding(binding) => {
                 let queue = binding.destination.name();
-                let claim = self.home.owner.clone().filter(|_| queue == self.home.queue);
+                let claim = self.target.owner.clone().filter(|_| queue == self.target.queue);
                 return Binder { node: &mut self.node, queue, claim }.declare(binding).await;
             }
         };
@@ -127,13 +130,13 @@ impl WayCommands<'_> {
 
     fn explain(&self, error: Error) -> Error {
         match is_forbidden(&error) {
-            true => permission_refused(&self.home.server.options.virtual_host, self.home.queue, error),
+            true => permission_refused(&self.target.server.options.virtual_host, self.target.queue, error),
             false => error,
         }
     }
 }
 
-impl Locking for WayCommands<'_> {
+impl Locking for DelayPathCommands<'_> {
     async fn try_lock(&mut self, via: Via, lock: &QueueSpec) -> Result<Attempt> {
         self.node.try_lock(via, lock).await
     }
@@ -144,17 +147,17 @@ impl Locking for WayCommands<'_> {
 }
 
 /// The [`Binder`] finds the connection of an exclusive queue, so no command needs its [`Via`].
-impl Commands for WayCommands<'_> {
+impl Commands for DelayPathCommands<'_> {
     /// A source has caught up before its first message, and a publisher does not wait.
     async fn catch_up(&mut self) -> Result<()> {
         Ok(())
     }
 
     async fn look_up(&mut self) -> Result<()> {
-        if self.home.owner.is_some() {
+        if self.target.owner.is_some() {
             return Ok(());
         }
-        self.node.describe(self.home.queue).await.map(drop).map_err(|error| self.explain(error))
+        self.node.describe(self.target.queue).await.map(drop).map_err(|error| self.explain(error))
     }
 
     async fn has_exchange(&mut self, exchange: &str) -> Result<bool> {

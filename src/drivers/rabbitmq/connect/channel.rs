@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::ANSWER_LIMIT;
+use super::REPLY_TIMEOUT;
 use super::errors::classify;
 use super::peer::{Peer, Refusal};
 use super::renewal::Renewal;
@@ -28,7 +28,7 @@ impl Channel {
         host: &Arc<Address>,
         renewal: Option<Renewal>,
     ) -> Result<Self> {
-        let inner = answer("open channel", connection.create_channel()).await?;
+        let inner = call("open channel", connection.create_channel()).await?;
         Ok(Self { refusal: peer.refusal(inner.id()), inner, host: Arc::clone(host), _renewal: renewal })
     }
 
@@ -50,13 +50,13 @@ impl Channel {
         command.await.map_err(|error| self.refusal().unwrap_or(error))
     }
 
-    /// Runs a command on this channel, for at most [`ANSWER_LIMIT`].
-    pub(in crate::drivers::rabbitmq) async fn answer<T>(
+    /// Runs a command on this channel, for at most [`REPLY_TIMEOUT`].
+    pub(in crate::drivers::rabbitmq) async fn call<T>(
         &self,
         operation: &'static str,
         command: impl Future<Output = lapin::Result<T>>,
     ) -> Result<T> {
-        answer(operation, self.run(command)).await
+        call(operation, self.run(command)).await
     }
 }
 
@@ -68,9 +68,9 @@ impl Deref for Channel {
     }
 }
 
-async fn answer<T>(operation: &'static str, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
-    match within(&SystemClock, ANSWER_LIMIT, command).await {
-        Some(answer) => answer.map_err(|error| classify(operation, &error)),
+async fn call<T>(operation: &'static str, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
+    match within(&SystemClock, REPLY_TIMEOUT, command).await {
+        Some(reply) => reply.map_err(|error| classify(operation, &error)),
         None => Err(Error::new(ErrorKind::Timeout, operation)),
     }
 }

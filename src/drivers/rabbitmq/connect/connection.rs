@@ -14,7 +14,7 @@ use super::errors::{classify, is_outage};
 use super::login::{GetConfig, encryption, log_in, settings};
 use super::peer::Peer;
 use super::renewal::Renewal;
-use super::{ANSWER_LIMIT, CLOSE_LIMIT};
+use super::{CLOSE_TIMEOUT, REPLY_TIMEOUT};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::rules::declaration::Version;
 use crate::drivers::shared::connecting::dialer::{Dialer, Watch};
@@ -29,7 +29,7 @@ pub(in crate::drivers::rabbitmq) struct Connection {
     config: GetConfig,
     link: Reconnecting<Open>,
     closed: CancellationToken,
-    /// The time limit for publishing, from the settings of the last connect.
+    /// The timeout for publishing, from the settings of the last connect.
     publish_timeout_ms: AtomicU64,
 }
 
@@ -171,20 +171,20 @@ impl Connection {
         }
     }
 
-    /// Closes the connection for good.
+    /// Closes the connection permanently.
     pub(in crate::drivers::rabbitmq) async fn close(&self) {
         self.closed.cancel();
         if let Some(open) = self.link.close() {
             open.watch.end();
             // A blocked connection never answers.
-            let _ = within(&SystemClock, CLOSE_LIMIT, open.connection.close(200, "".into())).await;
+            let _ = within(&SystemClock, CLOSE_TIMEOUT, open.connection.close(200, "".into())).await;
         }
     }
 
     /// Returns the connection for new channels. Connects first if necessary.
     pub(in crate::drivers::rabbitmq) async fn open(&self) -> Result<Arc<Open>> {
         if let Some(open) = self.current()
-            && after(open.opened_at, ANSWER_LIMIT) <= SystemClock.now()
+            && after(open.opened_at, REPLY_TIMEOUT) <= SystemClock.now()
             && open.peer.take_forbidden()
             && settings(&self.config).await.is_ok_and(|config| config != open.config)
         {
@@ -199,7 +199,7 @@ impl Connection {
         Duration::from_millis(self.publish_timeout_ms.load(Ordering::Relaxed))
     }
 
-    /// Sets the time limit that applies until this connection has read its own settings.
+    /// Sets the timeout that applies until this connection has read its own settings.
     pub(in crate::drivers::rabbitmq) fn set_publish_timeout(&self, limit: Duration) {
         self.publish_timeout_ms.store(limit.as_millis() as u64, Ordering::Relaxed);
     }
@@ -210,7 +210,7 @@ impl Open {
         let opened = Channel::open(&self.connection, &self.peer, &self.host, self.renewal.clone()).await;
         if opened.as_ref().is_err_and(is_outage) {
             // lapin fails commands a moment before it reports the cause. Until then, a retry would get this connection again.
-            within(&SystemClock, CLOSE_LIMIT, self.ended.cancelled()).await;
+            within(&SystemClock, CLOSE_TIMEOUT, self.ended.cancelled()).await;
         }
         opened
     }

@@ -132,7 +132,7 @@ fn size(kind: u8, value: &[u8]) -> Option<usize> {
 type Filter = Box<dyn Fn(&mut [u8]) -> bool + Send + Sync>;
 
 /// A stream that repairs frames as they are read.
-pub(in crate::drivers::rabbitmq) struct Guarded<S> {
+pub(in crate::drivers::rabbitmq) struct RepairingStream<S> {
     stream: S,
     read: Vec<u8>,
     /// The end of the bytes that were read.
@@ -149,7 +149,7 @@ pub(in crate::drivers::rabbitmq) struct Guarded<S> {
     filter: Option<Filter>,
 }
 
-impl<S> Guarded<S> {
+impl<S> RepairingStream<S> {
     pub(in crate::drivers::rabbitmq) fn new(stream: S) -> Self {
         Self {
             stream,
@@ -187,7 +187,7 @@ impl<S> Guarded<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Guarded<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> RepairingStream<S> {
     /// Sends the protocol header in the place of lapin, and waits until the broker begins to answer.
     ///
     /// While the broker is down, a load balancer or a container's port accepts each connection, and closes it. lapin would
@@ -205,7 +205,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Guarded<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RepairingStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         if this.sent_ahead > 0 {
@@ -234,7 +234,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RepairingStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.sent_ahead > 0 {
             let skipped = bytes.len().min(self.sent_ahead);
@@ -268,20 +268,20 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
 }
 
 /// TCP or TLS, guarded.
-type Stream = Guarded<Compat<Socket>>;
+type Stream = RepairingStream<Compat<Socket>>;
 
 /// Tokio with guarded streams. lapin accepts only streams of the type that its runtime declares.
 ///
 /// [`Connection`](super::connection::Connection) opens streams, so lapin never calls `register` and `tcp_connect_addr`.
 #[derive(Clone, Debug)]
-pub(in crate::drivers::rabbitmq) struct Guard(Tokio);
+pub(in crate::drivers::rabbitmq) struct RepairingReactor(Tokio);
 
-pub(in crate::drivers::rabbitmq) fn runtime() -> Runtime<RuntimeParts<Tokio, Guard>> {
+pub(in crate::drivers::rabbitmq) fn runtime() -> Runtime<RuntimeParts<Tokio, RepairingReactor>> {
     let tokio = Tokio::current();
-    Runtime::new(RuntimeParts::new(tokio.clone(), Guard(tokio)))
+    Runtime::new(RuntimeParts::new(tokio.clone(), RepairingReactor(tokio)))
 }
 
-impl Reactor for Guard {
+impl Reactor for RepairingReactor {
     type TcpStream = Stream;
     type Sleep = <Tokio as Reactor>::Sleep;
 
@@ -333,7 +333,7 @@ mod tests {
 
         // The protocol header overwrites the zeros, and the greeting follows it.
         let greeting = frame(b"");
-        let mut stream = Guarded::new(Cursor::new([&[0; 8][..], &greeting].concat()));
+        let mut stream = RepairingStream::new(Cursor::new([&[0; 8][..], &greeting].concat()));
         stream.await_greeting().now_or_never().unwrap().unwrap();
         let mut read = vec![0; greeting.len()];
         assert!(stream.read(&mut read).now_or_never().is_none());

@@ -10,10 +10,10 @@ use lapin::tcp::AsyncTcpStream;
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo, SASLMechanism};
 use parking_lot::Mutex;
 
-use super::ANSWER_LIMIT;
+use super::REPLY_TIMEOUT;
 use super::config::Config;
 use super::errors::classify;
-use super::frame_repair::{self, Guarded};
+use super::frame_repair::{self, RepairingStream};
 use super::peer::Peer;
 use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
@@ -29,7 +29,7 @@ pub(in crate::drivers::rabbitmq) type GetConfig =
 
 /// Reads the settings, for at most 10 s, because all sources wait for this call.
 pub(in crate::drivers::rabbitmq) async fn settings(config: &GetConfig) -> Result<Config> {
-    let config = within(&SystemClock, ANSWER_LIMIT, config()).await;
+    let config = within(&SystemClock, REPLY_TIMEOUT, config()).await;
     config.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "read the settings")))
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn log_in(
 ) -> Result<(lapin::Connection, Arc<Peer>)> {
     let (socket, peer) = (socket::open(&host, tls).await?, Arc::<Peer>::default());
     let reader = Arc::clone(&peer);
-    let mut stream = Guarded::new(Compat::new(socket)).with_filter(move |frame| reader.filter(frame));
+    let mut stream = RepairingStream::new(Compat::new(socket)).with_filter(move |frame| reader.filter(frame));
     let explain = |error: lapin::Error| {
         let known = tls::explain(&error).or_else(|| refuse_mechanism(config, &peer.mechanisms()?));
         known.unwrap_or_else(|| explain_handshake(config, &peer, &error))

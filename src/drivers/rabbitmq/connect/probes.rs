@@ -20,8 +20,8 @@ use crate::drivers::shared::connecting::dialer::Dialer;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
 
-/// The time limit for opening a channel, and for the probe.
-const LIMIT: Duration = Duration::from_secs(3);
+/// The timeout for opening a channel, and for the probe.
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The connections for probes, one for each node that was asked.
 pub(in crate::drivers::rabbitmq) struct Probes {
@@ -53,7 +53,7 @@ impl Probes {
 }
 
 #[derive(PartialEq)]
-pub(in crate::drivers::rabbitmq) enum Answer {
+pub(in crate::drivers::rabbitmq) enum ProbeResult {
     Works,
     /// The node is reached, and cannot reach the queue.
     Silent,
@@ -70,47 +70,47 @@ pub(in crate::drivers::rabbitmq) struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    pub(in crate::drivers::rabbitmq) async fn ask(&mut self) -> Answer {
+    pub(in crate::drivers::rabbitmq) async fn ask(&mut self) -> ProbeResult {
         let opened = match self.channel.take().filter(|kept| kept.status().connected()) {
             Some(kept) => Ok(kept),
-            None => limited(Box::pin(self.connection.channel())).await,
+            None => with_timeout(Box::pin(self.connection.channel())).await,
         };
-        let (error, answer) = match opened {
-            Ok(channel) => match limited(Box::pin(self.get(channel))).await {
+        let (error, result) = match opened {
+            Ok(channel) => match with_timeout(Box::pin(self.get(channel))).await {
                 Ok(channel) => {
                     self.channel = Some(channel);
-                    return Answer::Works;
+                    return ProbeResult::Works;
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected) => {
-                    (error, Answer::Silent)
+                    (error, ProbeResult::Silent)
                 }
-                Err(error) => (error, Answer::Unknown),
+                Err(error) => (error, ProbeResult::Unknown),
             },
-            Err(error) => (error, Answer::Unknown),
+            Err(error) => (error, ProbeResult::Unknown),
         };
         tracing::debug!(target: LOG, queue = self.queue, error = %Escaped(Chain(&error)), "a probe has failed");
-        answer
+        result
     }
 
     /// Asks for a message, and returns any to the front of the queue. Returns the channel for the next probe.
     async fn get(&self, mut channel: Channel) -> Result<Channel> {
         let taking = channel.basic_get(self.queue.into(), BasicGetOptions::default());
-        let Some(taken) = channel.answer("probe", taking).await? else { return Ok(channel) };
+        let Some(taken) = channel.call("probe", taking).await? else { return Ok(channel) };
         if self.connection.version() >= Some([4, 3, 0]) {
             // A closed channel would count as a failed delivery.
             let requeue = BasicNackOptions { requeue: true, multiple: false };
-            channel.answer("probe", channel.basic_nack(taken.delivery_tag, requeue)).await?;
+            channel.call("probe", channel.basic_nack(taken.delivery_tag, requeue)).await?;
         } else {
             // A nack would put the message at the end of a queue without a delivery limit.
-            channel.answer("probe", channel.close(200, "".into())).await?;
+            channel.call("probe", channel.close(200, "".into())).await?;
             channel = Box::pin(self.connection.channel()).await?;
         }
         // Neither way is confirmed by the queue. It has the message again when it replies to the next command.
-        channel.answer("probe", count(&channel, self.queue)).await?;
+        channel.call("probe", count(&channel, self.queue)).await?;
         Ok(channel)
     }
 }
 
-async fn limited<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "probe")))
+async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    within(&SystemClock, TIMEOUT, work).await.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "probe")))
 }

@@ -8,7 +8,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::config::Config;
 use super::errors::classify;
 use super::login::{GetConfig, encryption, log_in, settings};
-use super::{ANSWER_LIMIT, CLOSE_LIMIT};
+use super::{CLOSE_TIMEOUT, REPLY_TIMEOUT};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::shared::connecting::jwt;
@@ -100,7 +100,7 @@ impl Renewer {
         }
         self.check_token(&config).await?;
         let update = self.connection.update_secret(config.password.into(), "the token expires".into());
-        let updated = within(&SystemClock, ANSWER_LIMIT, update).await;
+        let updated = within(&SystemClock, REPLY_TIMEOUT, update).await;
         updated
             .ok_or_else(|| Error::new(ErrorKind::Timeout, OPERATION))?
             .map_err(|error| classify(OPERATION, &error))?;
@@ -119,7 +119,7 @@ impl Renewer {
         {
             Ok((connection, _)) => {
                 // Dropping it closes it, too.
-                let _ = within(&SystemClock, CLOSE_LIMIT, connection.close(200, "".into())).await;
+                let _ = within(&SystemClock, CLOSE_TIMEOUT, connection.close(200, "".into())).await;
                 Ok(())
             }
             Err(error) if error.kind() == ErrorKind::Unauthorized => Err(error),

@@ -34,18 +34,18 @@ impl Burst {
     }
 }
 
-/// The length of the periods in which [`Turnover`] counts.
+/// The length of the periods in which [`AckRate`] counts.
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// The number of acks in the current period and in the one before it.
 #[derive(Debug, Default)]
-pub(super) struct Turnover {
+pub(super) struct AckRate {
     current: usize,
     previous: usize,
     started_at: Option<Instant>,
 }
 
-impl Turnover {
+impl AckRate {
     pub(super) fn add(&mut self, acks: usize, now: Instant) {
         let age = self.started_at.map_or(Duration::MAX, |start| now.saturating_duration_since(start));
         if age >= PERIOD {
@@ -166,7 +166,7 @@ impl Acks {
 
 #[cfg(test)]
 mod tests {
-    use super::{Acks, PERIOD, Turnover};
+    use super::{AckRate, Acks, PERIOD};
     use crate::clock::{Clock, SystemClock};
 
     #[test]
@@ -197,12 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn only_recent_acks_count_as_turnover() {
-        let (mut turnover, start) = (Turnover::default(), SystemClock.now());
-        turnover.add(50, start);
-        assert!(turnover.soon_settles(100, start + PERIOD) && !turnover.soon_settles(101, start + PERIOD));
-        assert!(!turnover.soon_settles(1, start + PERIOD * 2));
-        turnover.add(50, start + PERIOD * 2);
-        assert!(!turnover.soon_settles(1, start + PERIOD * 4));
+    fn only_recent_acks_count_towards_the_rate() {
+        let (mut ack_rate, start) = (AckRate::default(), SystemClock.now());
+        ack_rate.add(50, start);
+        assert!(ack_rate.soon_settles(100, start + PERIOD) && !ack_rate.soon_settles(101, start + PERIOD));
+        assert!(!ack_rate.soon_settles(1, start + PERIOD * 2));
+        ack_rate.add(50, start + PERIOD * 2);
+        assert!(!ack_rate.soon_settles(1, start + PERIOD * 4));
     }
 }

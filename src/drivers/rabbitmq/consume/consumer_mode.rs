@@ -4,7 +4,7 @@ use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 
 /// The freedom to end the consumer of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tenure {
+pub(super) enum ConsumerMode {
     /// The consumer can end at any time.
     Free,
     /// The queue is deleted without consumers. So an anchor, with a prefetch of 1 and the lowest priority, starts before
@@ -20,8 +20,8 @@ pub(super) enum Tenure {
     AnchoredOrFixed,
 }
 
-impl Tenure {
-    /// Returns the tenure on a queue, as far as its profile shows it. That does not tell `Keyed` from `Fixed`.
+impl ConsumerMode {
+    /// Returns the mode on a queue, as far as its profile shows it. That does not tell `Keyed` from `Fixed`.
     pub(super) fn of(profile: &Profile, is_ordered: bool) -> Self {
         let Some(declaration) = &profile.declaration else {
             return match profile.kind {
@@ -31,10 +31,10 @@ impl Tenure {
             };
         };
         // An anchor requeues messages. A quorum queue delivers them in the order of their return, and may delay them.
-        let minds_anchor = is_ordered && profile.kind != Kind::Classic || declaration.delays_requeues();
+        let anchor_is_harmful = is_ordered && profile.kind != Kind::Classic || declaration.delays_requeues();
         match (declaration.has_single_consumer(), declaration.needs_consumer()) {
             (false, false) => Self::Free,
-            (false, true) if !minds_anchor => Self::Anchored,
+            (false, true) if !anchor_is_harmful => Self::Anchored,
             _ => Self::Fixed,
         }
     }
@@ -49,7 +49,7 @@ impl Tenure {
     }
 }
 
-/// Returns true if a [fixed](Tenure::Fixed) consumer can choose its successor.
+/// Returns true if a [fixed](ConsumerMode::Fixed) consumer can choose its successor.
 pub(super) fn can_hand_over(profile: &Profile) -> bool {
     let version = profile.version.unwrap_or_default();
     match profile.kind {

@@ -25,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::copies::Copies;
 use self::crashes::CrashCounter;
-use super::consumer_mode::Tenure;
+use super::consumer_mode::ConsumerMode;
 use super::failing_marker::FailingMarker;
 use super::planner::{Planner, Situation};
 use super::subscription::{Slot, Subscription, Token};
@@ -100,7 +100,7 @@ struct State {
     /// For the queue, and for a chosen dead-letter queue. Empty once the source has closed.
     registrations: Vec<Registration>,
     /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
-    vigil: Option<AbortOnDropHandle<()>>,
+    watchdog: Option<AbortOnDropHandle<()>>,
     /// The number of names that a subscription has given up.
     renamed: u64,
     /// The number of consumers that this source has ever started.
@@ -126,7 +126,7 @@ impl State {
             sees_arguments: setup.profile.is_revealed(),
             setup,
             registrations,
-            vigil: None,
+            watchdog: None,
             renamed: 0,
             started_consumers: 0,
             handler_name: None,
@@ -256,7 +256,7 @@ impl RabbitDriver {
             self.state().may_lack_bindings = true;
             return Err(error.with_context("queue", &self.queue));
         }
-        if open.planner.tenure() == Tenure::AnchoredOrFixed {
+        if open.planner.mode() == ConsumerMode::AnchoredOrFixed {
             return Ok(Vec::new()); // the next call of `adapt` needs the first message
         }
         if open.is_silent && open.pushed.is_empty() {
@@ -265,7 +265,7 @@ impl RabbitDriver {
         if open.has_broken_order() {
             return Err(out_of_order(&self.client.consuming().virtual_host(), &self.queue));
         }
-        if open.reading.keeps_log {
+        if open.rules.keeps_log {
             self.warn_about_log_growth(open);
         }
         open.planner.note_fetch(SystemClock.now());
@@ -307,7 +307,7 @@ impl Driver for RabbitDriver {
     fn facts(&self) -> SourceFacts {
         let is_subscriber = matches!(self.access, Access::Subscribed(_));
         let setup = self.setup();
-        let can_requeue = || self.lock().open().is_some_and(|open| open.planner.tenure().can_requeue());
+        let can_requeue = || self.lock().open().is_some_and(|open| open.planner.mode().can_requeue());
         let facts = SourceFacts {
             is_subscriber,
             has_single_consumer: setup.profile.may_be_single() && !can_requeue(),
@@ -419,7 +419,7 @@ impl Driver for RabbitDriver {
         if !matches!(self.access, Access::Shared) {
             self.client.restorer().release(&self.queue);
         }
-        self.stop_vigil(); // it may hold the lock while it waits for a silent node
+        self.stop_watchdog(); // it may hold the lock while it waits for a silent node
         let end = async {
             let _guard = self.changing.lock().await;
             self.end().await

@@ -3,7 +3,7 @@
 //! A retry is a publish to a wait queue and an ack. So is a delayed message that succeeds, and the counters of the broker
 //! are the same for both.
 //!
-//! The marker expires soon, so that it does not outlast a recovery. While retries wait, each look of the source renews it.
+//! The marker expires soon, so that it does not outlast a recovery. While retries wait, each check of the source renews it.
 
 use std::time::{Duration, Instant};
 
@@ -26,11 +26,11 @@ const OPERATION: &str = "mark queue as failing";
 /// The time for which retries must go on without an ack, and then the time between two declarations.
 const INTERVAL: Duration = Duration::from_secs(20);
 
-/// Outlasts two looks. It cannot change, because the broker refuses to declare a queue again with other arguments.
+/// Outlasts two checks. It cannot change, because the broker refuses to declare a queue again with other arguments.
 const EXPIRY_MILLIS: i64 = 150_000;
 
-/// The time limit for the declaration. A batch of retries waits meanwhile.
-const LIMIT: Duration = Duration::from_secs(1);
+/// The timeout for the declaration. A batch of retries waits meanwhile.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a failure, because the broker logs each refusal.
 const LONG_PAUSE: Duration = Duration::from_secs(600);
@@ -91,7 +91,7 @@ impl FailingMarker {
 
     /// Without the marker, the verdict of the tools is only unknown. The consumer logs its failures anyway.
     pub(super) async fn declare(&self, client: &Client, queue: &str) {
-        let declared = within(&SystemClock, LIMIT, request(client, queue)).await;
+        let declared = within(&SystemClock, TIMEOUT, request(client, queue)).await;
         let Err(error) = declared.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, OPERATION))) else {
             return;
         };

@@ -1,6 +1,6 @@
 //! Decides how many messages the broker may push to a channel. Does no I/O, and takes the time as an argument.
 //!
-//! AMQP needs a new consumer for each new prefetch. The [`Tenure`] says how a queue allows that:
+//! AMQP needs a new consumer for each new prefetch. The [`ConsumerMode`] says how a queue allows that:
 //!
 //! ```text
 //! FreeOrFixed ------> Free or Anchored    a new consumer replaces the old one, with any prefetch
@@ -17,8 +17,8 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use super::acks::{Acks, Turnover};
-use super::consumer_mode::{Tenure, can_hand_over};
+use super::acks::{AckRate, Acks};
+use super::consumer_mode::{ConsumerMode, can_hand_over};
 use super::requeues::{Round, SMALL_ROUND};
 use crate::clock::after;
 use crate::drivers::rabbitmq::facts::LONG_CONSUMER_TIMEOUT;
@@ -34,7 +34,7 @@ const FIXED_PREFETCH: usize = 250;
 const HIGHEST_PREFETCH: usize = u16::MAX as usize;
 
 /// The time after which messages that were pushed and not fetched are requeued.
-const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The time for which a fixed prefetch must be too low before it grows. While an ack is being sent, one more message is
 /// wanted for a moment.
@@ -45,10 +45,10 @@ const PAUSE: Duration = Duration::from_secs(5);
 
 /// The prefetch of one channel.
 ///
-/// `limit` is 0 exactly while the channel has no consumer, or only an anchor. The tenure changes only when a test of the
+/// `limit` is 0 exactly while the channel has no consumer, or only an anchor. The mode changes only when a test of the
 /// queue has decided it, and when a fixed consumer gives up its place.
 pub(super) struct Planner {
-    tenure: Tenure,
+    mode: ConsumerMode,
     /// True if the program or the queue has needed an order at the last step.
     keeps_order: bool,
     /// The `x-consumer-timeout` of new consumers.
@@ -67,7 +67,7 @@ pub(super) struct Planner {
     /// The shortest time in which a consumer has started. Like a round of requeues, that takes two requests and a commit.
     round_time: Option<Duration>,
     fetched_at: Instant,
-    turnover: Turnover,
+    ack_rate: AckRate,
 }
 
 /// The progress of a fixed consumer that can hand over.
@@ -115,7 +115,7 @@ pub(super) struct Situation<'a> {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Step {
     Stay,
-    /// Find out whether a classic queue has a single active consumer, and then [decide](Planner::decide) the tenure.
+    /// Find out whether a classic queue has a single active consumer, and then [decide](Planner::decide) the mode.
     TestClassicQueue,
     /// End the consumer.
     Stop,
@@ -149,9 +149,9 @@ pub(super) enum Reason {
 
 /// Follows the channel.
 impl Planner {
-    pub(super) fn new(tenure: Tenure, timeout: Option<LastTimeout>, now: Instant) -> Self {
+    pub(super) fn new(mode: ConsumerMode, timeout: Option<LastTimeout>, now: Instant) -> Self {
         Self {
-            tenure,
+            mode,
             keeps_order: false,
             own_timeout: None,
             limit: 0,
@@ -162,17 +162,17 @@ impl Planner {
             may_have_returns: true,
             round_time: None,
             fetched_at: now,
-            turnover: Turnover::default(),
+            ack_rate: AckRate::default(),
         }
     }
 
-    pub(super) fn decide(&mut self, tenure: Tenure) {
-        self.tenure = tenure;
+    pub(super) fn decide(&mut self, mode: ConsumerMode) {
+        self.mode = mode;
     }
 
     /// Adopts the needs of the program. Call this before a consumer starts.
     pub(super) fn follow(&mut self, limits: Prefetch, profile: &Profile) {
-        self.keeps_order = limits.ordered || !self.tenure.can_requeue();
+        self.keeps_order = limits.ordered || !self.mode.can_requeue();
         let limits = limits.with_ordered(self.keeps_order);
         self.own_timeout = consumer_timeout::own_timeout(profile.declaration.as_ref(), limits)
             .filter(|_| profile.is_new_quorum_queue());
@@ -205,14 +205,14 @@ impl Planner {
     }
 
     pub(super) fn note_acks(&mut self, count: usize, now: Instant) {
-        self.turnover.add(count, now);
+        self.ack_rate.add(count, now);
     }
 }
 
 /// Answers questions.
 impl Planner {
-    pub(super) fn tenure(&self) -> Tenure {
-        self.tenure
+    pub(super) fn mode(&self) -> ConsumerMode {
+        self.mode
     }
 
     /// Returns the timeout for the planner of the next channel, when this one ends.
@@ -260,11 +260,11 @@ impl Planner {
         }
     }
 
-    /// Returns true if no message may be on its way when the consumer is replaced.
+    /// Returns true if no message may be in transit when the consumer is replaced.
     ///
     /// A quorum queue takes back the messages that cross a cancel. It may delay them, and they would be out of order with
     /// other returned ones. Before RabbitMQ 4.3, it may also shuffle them, or put them at its end.
-    pub(super) fn minds_crossing(&self, profile: &Profile) -> bool {
+    pub(super) fn must_avoid_crossing(&self, profile: &Profile) -> bool {
         let may_reorder = self.may_have_returns || Round::of(profile) == Round::Small;
         profile.delays_requeues() || self.keeps_order && may_reorder
     }
@@ -284,9 +284,9 @@ impl Planner {
     /// consumer does that while the delivery limit allows it.
     pub(super) fn leaves_by_closing(&self, Situation { profile, failures, .. }: Situation<'_>) -> bool {
         let is_affordable = failures.is_some_and(|failures| failures < profile.spare_deliveries());
-        match self.tenure {
-            Tenure::Keyed => true,
-            Tenure::Fixed => is_affordable && !profile.delays_only_failures(),
+        match self.mode {
+            ConsumerMode::Keyed => true,
+            ConsumerMode::Fixed => is_affordable && !profile.delays_only_failures(),
             _ => false,
         }
     }
@@ -300,7 +300,7 @@ impl Planner {
     /// with the messages that are needed at once.
     pub(super) fn first_fixed_limit(&mut self, demand: Credit, situation: Situation<'_>) -> usize {
         self.follow(demand.limits, situation.profile);
-        if self.tenure == Tenure::Keyed {
+        if self.mode == ConsumerMode::Keyed {
             return Prefetch::for_single_consumer(
                 demand.limits.of_single_consumer.unwrap_or(Prefetch::DEFAULT_MAX),
             );
@@ -314,17 +314,17 @@ impl Planner {
     pub(super) fn next(&mut self, demand: Credit, situation: Situation<'_>) -> (Step, Prefetch) {
         self.follow(demand.limits, situation.profile);
         let allowed = self.allow(demand, situation);
-        let step = match self.tenure {
-            Tenure::Free | Tenure::Anchored if allowed.count == 0 => Step::Stop,
-            Tenure::Free if let Some(further) = allowed.further => {
+        let step = match self.mode {
+            ConsumerMode::Free | ConsumerMode::Anchored if allowed.count == 0 => Step::Stop,
+            ConsumerMode::Free if let Some(further) = allowed.further => {
                 let is_waiting = self.limit == further && self.credit(situation.acks) == further;
                 if is_waiting { Step::Stay } else { Step::Probe(further.min(HIGHEST_PREFETCH)) }
             }
-            Tenure::Free | Tenure::Anchored => self.plan_replacement(allowed, situation),
+            ConsumerMode::Free | ConsumerMode::Anchored => self.plan_replacement(allowed, situation),
             _ if allowed.count == 0 => Step::Stay,
-            Tenure::Fixed => self.plan_handover(allowed, situation),
-            Tenure::AnchoredOrFixed if situation.has_pushed => Step::TestClassicQueue,
-            Tenure::Keyed | Tenure::AnchoredOrFixed | Tenure::FreeOrFixed => Step::Stay,
+            ConsumerMode::Fixed => self.plan_handover(allowed, situation),
+            ConsumerMode::AnchoredOrFixed if situation.has_pushed => Step::TestClassicQueue,
+            ConsumerMode::Keyed | ConsumerMode::AnchoredOrFixed | ConsumerMode::FreeOrFixed => Step::Stay,
         };
         (step, allowed.limits.with_ordered(self.keeps_order))
     }
@@ -342,7 +342,7 @@ impl Planner {
             limits.messages = limits.messages.min(timeout.safe_prefetch);
         }
         if limits.ordered
-            && self.tenure == Tenure::Free
+            && self.mode == ConsumerMode::Free
             && let Some(returnable) =
                 self.round_time.and_then(|time| Round::of(profile).highest_prefetch(time))
         {
@@ -361,21 +361,21 @@ impl Planner {
         situation: Situation<'_>,
     ) -> Step {
         let limit = self.total_limit(situation.acks);
-        let is_slow = after(self.fetched_at, LONGEST_SURPLUS) <= situation.now;
+        let is_slow = after(self.fetched_at, SURPLUS_TIMEOUT) <= situation.now;
         let shrinks = wanted < limit && (wanted <= limit / 4 || is_slow);
         if wanted <= limit && !shrinks && !situation.has_overflow {
             return Step::Stay;
         }
         // If the queue delays requeued messages, the source takes no more than it needs, and keeps those that it has.
-        let is_frugal = situation.profile.delays_requeues();
-        let grows = (1..wanted).contains(&limit) && !is_frugal;
+        let avoids_requeues = situation.profile.delays_requeues();
+        let grows = (1..wanted).contains(&limit) && !avoids_requeues;
         let mut total = if grows { wanted * 2 - limit } else { wanted };
         if grows && limits.ordered && limit >= SMALL_ROUND {
             // Each consumer can add a round of requeues. Doubling keeps them few.
             total = total.max(limits.messages.min(limit * 2));
         }
         Step::Replace(Replacement {
-            returns_surplus: shrinks && !limits.ordered && !is_frugal,
+            returns_surplus: shrinks && !limits.ordered && !avoids_requeues,
             total,
             peak: if grows { limits.messages.min(wanted * 2).max(total) } else { total },
             highest: limits.messages,
@@ -387,7 +387,7 @@ impl Planner {
         let Replacement { total, peak, highest, .. } = replacement;
         let earlier = acks.unsettled.len();
         // The ack of an earlier message gives the new consumer no credit, so a fast source would need yet another one at once.
-        let peak = if self.turnover.soon_settles(earlier, now) { peak } else { total };
+        let peak = if self.ack_rate.soon_settles(earlier, now) { peak } else { total };
         let limit = match peak.saturating_sub(earlier).min(total) {
             // The total cannot grow further. Without the whole limit, each earlier message would need a new consumer.
             1.. if total >= highest => highest,
@@ -424,7 +424,7 @@ impl Planner {
 
     /// Returns the limit of the successor, or `None` if the consumer stays.
     ///
-    /// Only without credit can no message be on its way. A quorum queue takes back those that cross a cancel, and later ones
+    /// Only without credit can no message be in transit. A quorum queue takes back those that cross a cancel, and later ones
     /// would overtake them.
     pub(super) fn successor(&mut self, reason: Reason, situation: Situation<'_>) -> Option<usize> {
         let is_full = self.credit(situation.acks) == 0;

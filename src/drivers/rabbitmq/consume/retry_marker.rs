@@ -9,7 +9,7 @@ use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::message::write_table;
 use crate::drivers::rabbitmq::publish::publisher::Target;
-use crate::drivers::rabbitmq::rules::retry_marker::{MOST_TEXTS, spec};
+use crate::drivers::rabbitmq::rules::retry_marker::{MAX_MESSAGES, spec};
 use crate::engine::EditMarker;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -33,7 +33,7 @@ impl Client {
 
     async fn replace_marker(&self, channel: &Channel, marker: &str, edit: EditMarker<'_>) -> Result<()> {
         declare(channel, marker).await?;
-        let (texts, last_tag) = channel.answer(STORE, take(channel, marker)).await?;
+        let (texts, last_tag) = channel.call(STORE, take(channel, marker)).await?;
         let edited = edit(&texts).map(Message::new);
         if let Some(message) = &edited {
             match self.publisher().publish_copy(Target::Queue(marker), message).await {
@@ -46,11 +46,11 @@ impl Client {
             }
         }
         if let Some(tag) = last_tag {
-            channel.answer(STORE, channel.basic_ack(tag, BasicAckOptions { multiple: true })).await?;
+            channel.call(STORE, channel.basic_ack(tag, BasicAckOptions { multiple: true })).await?;
         }
         let if_empty = QueueDeleteOptions { if_empty: true, ..QueueDeleteOptions::default() };
         if edited.is_none()
-            && let Err(error) = channel.answer(STORE, channel.queue_delete(marker.into(), if_empty)).await
+            && let Err(error) = channel.call(STORE, channel.queue_delete(marker.into(), if_empty)).await
         {
             tracing::debug!(target: LOG, queue = marker, error = %Escaped(Chain(&error)), "the marker stays for other sources, or expires");
         }
@@ -61,13 +61,13 @@ impl Client {
 async fn declare(channel: &Channel, marker: &str) -> Result<()> {
     let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     let arguments = write_table(&spec(marker).arguments)?;
-    channel.answer(STORE, channel.queue_declare(marker.into(), options, arguments)).await.map(drop)
+    channel.call(STORE, channel.queue_declare(marker.into(), options, arguments)).await.map(drop)
 }
 
 /// Returns the bodies of the messages, and the tag of the last one.
 async fn take(channel: &Channel, marker: &str) -> lapin::Result<(Vec<Bytes>, Option<u64>)> {
     let (mut texts, mut last_tag) = (Vec::new(), None);
-    while texts.len() < MOST_TEXTS
+    while texts.len() < MAX_MESSAGES
         && let Some(taken) = channel.basic_get(marker.into(), BasicGetOptions::default()).await?
     {
         last_tag = Some(taken.delivery.delivery_tag);

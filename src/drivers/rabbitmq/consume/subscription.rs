@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::acks::{Acks, Burst};
-use super::consumer_mode::Tenure;
+use super::consumer_mode::ConsumerMode;
 use super::log_growth::LogGrowth;
 use super::planner::{LastTimeout, Planner, Situation};
 use crate::clock::{Clock, SystemClock, after, within};
@@ -39,11 +39,11 @@ use crate::source::{Cause, Destination};
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// The time after which an anchor requeues a message that is not fetched.
-const LONGEST_ANCHORED: Duration = Duration::from_secs(3);
+const ANCHOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The highest number of unsettled deliveries that a message reports if an earlier message can have caused them. A
 /// consumer handles such a message alone, and does not dead-letter it.
-const SHARED_BLAME: u32 = Message::SUSPICIOUS;
+const MAX_SHARED_FAILURES: u32 = Message::SUSPICIOUS;
 
 #[derive(Clone)]
 pub(in crate::drivers::rabbitmq) struct Token {
@@ -61,7 +61,7 @@ pub(in crate::drivers::rabbitmq) struct Token {
 
 /// The treatment of the deliveries of a queue.
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
+pub(super) struct QueueRules {
     /// See [`is_requeued_as_copy`].
     pub(super) safe_requeues: u32,
     /// See [`dead_letter_limit`](crate::drivers::rabbitmq::inspect::profile::Profile::dead_letter_limit).
@@ -76,13 +76,13 @@ pub(super) struct Reading {
     /// See [`Profile::keeps_log_behind_oldest`].
     pub(super) keeps_log: bool,
     /// True for a keyed queue to which a policy can give delayed retries.
-    pub(super) minds_late_returns: bool,
+    pub(super) checks_late_returns: bool,
 }
 
-struct Deliveries {
+struct ConsumerEntry {
     consumer: Consumer,
     number: u64,
-    /// True if the consumer ends after the messages that are on their way.
+    /// True if the consumer ends after the messages that are in transit.
     is_cancelled: bool,
     has_delivered: bool,
 }
@@ -112,9 +112,9 @@ impl Slot {
     }
 
     /// Closes the channel, and returns the planner for the next one.
-    pub(super) fn next_planner(&mut self, tenure: Tenure) -> Planner {
+    pub(super) fn next_planner(&mut self, mode: ConsumerMode) -> Planner {
         self.close();
-        Planner::new(tenure, self.last_timeout(), SystemClock.now())
+        Planner::new(mode, self.last_timeout(), SystemClock.now())
     }
 
     pub(super) fn close(&mut self) {
@@ -162,10 +162,10 @@ pub(super) struct Subscription {
     /// True while the queue does not answer its probes.
     pub(super) is_silent: bool,
     queue: String,
-    pub(super) reading: Reading,
+    pub(super) rules: QueueRules,
     burst: Burst,
     /// Oldest first. There are several only while one replaces another.
-    consumers: Vec<Deliveries>,
+    consumers: Vec<ConsumerEntry>,
     /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
     ended: Option<Error>,
     /// True while a consumer starts. Its messages cannot be read yet, so those of other consumers must wait.
@@ -180,23 +180,23 @@ pub(super) struct Subscription {
     /// True if the broker has ended a consumer without a reason.
     is_cancelled: bool,
     signals: Arc<Signals>,
-    _tending: AbortOnDropHandle<()>,
+    _background_task: AbortOnDropHandle<()>,
 }
 
 /// The tasks that a pushed message wakes.
 #[derive(Default)]
 struct Signals {
     /// True if the consumer must be polled. Each settlement asks whether it has ended, and polling is slow.
-    has_news: AtomicBool,
+    needs_poll: AtomicBool,
     fetching: AtomicWaker,
-    tending: Notify,
+    background: Notify,
 }
 
 impl Wake for Signals {
     fn wake(self: Arc<Self>) {
-        self.has_news.store(true, Ordering::SeqCst);
+        self.needs_poll.store(true, Ordering::SeqCst);
         self.fetching.wake();
-        self.tending.notify_one();
+        self.background.notify_one();
     }
 }
 
@@ -204,13 +204,13 @@ impl Subscription {
     pub(super) fn new(
         channel: Channel,
         queue: String,
-        reading: Reading,
+        rules: QueueRules,
         planner: Planner,
         place: &Arc<Mutex<Slot>>,
     ) -> Self {
         static GENERATIONS: AtomicU64 = AtomicU64::new(1);
         let signals = Arc::<Signals>::default();
-        let tending = tend(Arc::downgrade(place), Arc::clone(&signals));
+        let background = run_background_task(Arc::downgrade(place), Arc::clone(&signals));
         Self {
             generation: GENERATIONS.fetch_add(1, Ordering::Relaxed),
             channel,
@@ -223,7 +223,7 @@ impl Subscription {
             last_failures: None,
             planner,
             is_silent: false,
-            reading,
+            rules,
             burst: Burst::default(),
             consumers: Vec::new(),
             ended: None,
@@ -234,7 +234,7 @@ impl Subscription {
             events: 0,
             is_cancelled: false,
             signals,
-            _tending: AbortOnDropHandle::new(tokio::spawn(tending)),
+            _background_task: AbortOnDropHandle::new(tokio::spawn(background)),
         }
     }
 
@@ -249,7 +249,7 @@ impl Subscription {
         self.send_acks();
         self.planner.note_consumer(priority, took, &self.acks);
         self.events += 1;
-        self.consumers.push(Deliveries {
+        self.consumers.push(ConsumerEntry {
             consumer,
             number: self.events,
             is_cancelled: false,
@@ -279,7 +279,7 @@ impl Subscription {
     /// Expects the end of all consumers but one that `stays`. Returns the tags to cancel.
     pub(super) fn cancel(&mut self, stays: Option<&ShortString>) -> Vec<ShortString> {
         let mut tags = Vec::new();
-        for Deliveries { consumer, is_cancelled, .. } in &mut self.consumers {
+        for ConsumerEntry { consumer, is_cancelled, .. } in &mut self.consumers {
             if stays != Some(&consumer.tag()) && !std::mem::replace(is_cancelled, true) {
                 tags.push(consumer.tag());
             }
@@ -320,7 +320,7 @@ impl Subscription {
         if let Some(refusal) = self.channel.refusal() {
             return Some(self.ended.insert(classify("receive", &refusal)));
         }
-        if !self.is_starting && self.signals.has_news.swap(false, Ordering::SeqCst) {
+        if !self.is_starting && self.signals.needs_poll.swap(false, Ordering::SeqCst) {
             let mut arrived = Vec::new();
             // With several consumers, only a round that finds nothing shows that no earlier tag is missing.
             while self.poll_consumers(&mut arrived) && self.consumers.len() > 1 {}
@@ -333,7 +333,7 @@ impl Subscription {
     /// Forgets consumers that have ended. Returns true if messages have arrived.
     fn poll_consumers(&mut self, arrived: &mut Vec<(Delivery, u64)>) -> bool {
         let (waker, before) = (Waker::from(Arc::clone(&self.signals)), arrived.len());
-        self.consumers.retain_mut(|Deliveries { consumer, number, is_cancelled, has_delivered }| {
+        self.consumers.retain_mut(|ConsumerEntry { consumer, number, is_cancelled, has_delivered }| {
             self.ended = Some(loop {
                 match consumer.poll_next_unpin(&mut Context::from_waker(&waker)) {
                     Poll::Pending => return true,
@@ -345,7 +345,7 @@ impl Subscription {
                     Poll::Ready(None) if *is_cancelled => return false,
                     Poll::Ready(None) => {
                         self.is_cancelled = true;
-                        let text = match self.reading.cancels_late_consumers && !self.planner.turns_timeout_off() {
+                        let text = match self.rules.cancels_late_consumers && !self.planner.turns_timeout_off() {
                             true => {
                                 "the broker cancelled the consumer; either a message was not settled within \
                                  `consumer_timeout`, or the queue is deleted or unavailable"
@@ -363,22 +363,22 @@ impl Subscription {
 
     /// Returns the most unsettled deliveries that a pushed message can have, or `None` before the first one arrives.
     ///
-    /// Returned messages come first, so those that are still on their way have no more than the last one.
+    /// Returned messages come first, so those that are still in transit have no more than the last one.
     pub(super) fn failures(&self) -> Option<u32> {
         self.pushed.first().map(Message::unsettled_deliveries).max(self.last_failures)
     }
 
     pub(super) fn accept(&mut self, delivery: Delivery, consumer: u64) {
-        let Reading { safe_requeues, has_dead_letters, .. } = self.reading;
-        let tenure = self.planner.tenure();
+        let QueueRules { safe_requeues, has_dead_letters, .. } = self.rules;
+        let mode = self.planner.mode();
         self.events += 1;
         self.planner.note_delivery(delivery.delivery_tag, delivery.redelivered);
         let is_redelivered = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let counted = broker_count(&delivery);
-        let is_last = self.reading.dead_letter_limit.is_some_and(|limit| counted >= limit);
+        let is_last = self.rules.dead_letter_limit.is_some_and(|limit| counted >= limit);
         let mut message = received(delivery, ReadFrom { queue: &self.queue, has_dead_letters });
-        if self.reading.keeps_log {
+        if self.rules.keeps_log {
             self.log_growth.note_delivery(message.body().len());
         }
         self.late_returns.note_delivery(&message, is_redelivered);
@@ -390,24 +390,24 @@ impl Subscription {
             is_redelivered && self.own_returns > 0 && !is_requeued_as_copy(&message, safe_requeues);
         self.own_returns -= usize::from(is_own_return);
         self.has_own_returns_back = is_own_return && self.own_returns == 0;
-        let is_counted = self.reading.may_count_deliveries && counted > 0;
-        if is_counted && !self.reading.sees_arguments {
+        let is_counted = self.rules.may_count_deliveries && counted > 0;
+        if is_counted && !self.rules.sees_arguments {
             self.warn_about_hidden_limit();
         }
         let is_returned_by_other = is_redelivered && !is_own_return && !is_counted;
         self.last_failures = Some(message.unsettled_deliveries());
-        let most_blame = match tenure {
+        let max_failures = match mode {
             // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
-            Tenure::Fixed | Tenure::Keyed if tag > 1 => SHARED_BLAME,
+            ConsumerMode::Fixed | ConsumerMode::Keyed if tag > 1 => MAX_SHARED_FAILURES,
             // A consumer behind a wrapper may not know that deploys count, and must not dead-letter the message either.
-            Tenure::Keyed => Message::PRIME_SUSPECT - 1,
+            ConsumerMode::Keyed => Message::PRIME_SUSPECT - 1,
             _ => u32::MAX,
         };
-        if message.unsettled_deliveries() > most_blame {
-            message = message.with_unsettled_deliveries(most_blame);
+        if message.unsettled_deliveries() > max_failures {
+            message = message.with_unsettled_deliveries(max_failures);
         }
-        let is_kept = tenure.is_fixed()
-            || tenure == Tenure::AnchoredOrFixed
+        let is_kept = mode.is_fixed()
+            || mode == ConsumerMode::AnchoredOrFixed
             || is_requeued_as_copy(&message, safe_requeues);
         let (kept, is_rerouted) = (is_kept.then(|| message.clone()), is_direct && message.route().is_some());
         self.acks.deliver(tag);
@@ -433,7 +433,7 @@ impl Subscription {
         let Some(error) = self.collect() else { return false };
         let text = Chain(error).to_string();
         text.contains("delivery acknowledgement") && text.contains(" timed out")
-            || self.is_cancelled && self.reading.cancels_late_consumers && !self.planner.turns_timeout_off()
+            || self.is_cancelled && self.rules.cancels_late_consumers && !self.planner.turns_timeout_off()
     }
 
     /// Returns a future that ends when the broker has processed all earlier frames of the channel.
@@ -442,7 +442,7 @@ impl Subscription {
     pub(super) fn round_trip(&self, operation: &'static str) -> impl Future<Output = Result<()>> + use<> {
         let channel = self.channel.clone();
         let prefetch = self.planner.limit().max(1) as u16;
-        async move { channel.answer(operation, channel.basic_qos(prefetch, BasicQosOptions::default())).await }
+        async move { channel.call(operation, channel.basic_qos(prefetch, BasicQosOptions::default())).await }
     }
 
     pub(super) fn has_ended(&mut self) -> bool {
@@ -451,7 +451,7 @@ impl Subscription {
 
     /// Returns true if a keyed queue has redelivered a message after a later one of its key.
     pub(super) fn has_broken_order(&self) -> bool {
-        self.reading.minds_late_returns && self.late_returns.is_found()
+        self.rules.checks_late_returns && self.late_returns.is_found()
     }
 
     /// Returns about how many bytes the queue keeps on disk because of a message that waits here, if they are many.
@@ -462,7 +462,7 @@ impl Subscription {
     /// Returns how long to wait for the queue to process the last settlements, before the channel may close.
     pub(super) fn settling_time(&self) -> Option<Duration> {
         // The next redrive or purge ends after the number of dead letters that the queue reports.
-        let must_arrive = self.burst.is_long() || self.reading.has_dead_letters;
+        let must_arrive = self.burst.is_long() || self.rules.has_dead_letters;
         self.burst.time_left(SystemClock.now()).filter(|_| must_arrive)
     }
 
@@ -490,7 +490,7 @@ impl Subscription {
         if are_many(self) {
             self.send_acks();
         } else if self.acks.unsent() > 0 {
-            self.signals.tending.notify_one();
+            self.signals.background.notify_one();
         }
     }
 
@@ -566,12 +566,12 @@ impl Subscription {
 
     /// Requeues the message of an idle anchor. Another consumer can take it, and the broker's `consumer_timeout` starts
     /// again.
-    fn relieve_anchor(&mut self) {
+    fn requeue_anchored_message(&mut self) {
         if !self.is_anchored() || self.pushed.len() != 1 || self.pushed.has_overflow() {
             return;
         }
         for token in self.pushed.truncate(0) {
-            match token.kept.as_ref().filter(|kept| is_requeued_as_copy(kept, self.reading.safe_requeues)) {
+            match token.kept.as_ref().filter(|kept| is_requeued_as_copy(kept, self.rules.safe_requeues)) {
                 Some(message) => self.restore(message, &token),
                 None => self.requeue(token.tag),
             }
@@ -605,18 +605,18 @@ impl Drop for Subscription {
 }
 
 /// Sends acks once they have waited for [`ACK_DELAY`]. Collects messages, because lapin buffers them without a limit.
-async fn tend(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
+async fn run_background_task(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
     let mut due = None;
     loop {
         let is_idle = due.is_none()
-            && within(&SystemClock, LONGEST_ANCHORED, signals.tending.notified()).await.is_none();
+            && within(&SystemClock, ANCHOR_TIMEOUT, signals.background.notified()).await.is_none();
         SystemClock.sleep_until(due.take().unwrap_or_else(|| after(SystemClock.now(), ACK_DELAY))).await;
         let Some(slot) = slot.upgrade() else { return };
         if let Some(subscription) = slot.lock().open() {
             due = subscription.send_due_acks();
             subscription.collect();
             if is_idle {
-                subscription.relieve_anchor();
+                subscription.requeue_anchored_message();
             }
         }
     }

@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::broker::topology::{DECLARE, QueueSpec};
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::connect::ANSWER_LIMIT;
+use crate::drivers::rabbitmq::connect::REPLY_TIMEOUT;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::drivers::rabbitmq::connect::count::count;
@@ -93,7 +93,7 @@ impl Protocol for Declarer {
     }
 
     fn requests(&self) -> Box<dyn Requests + '_> {
-        Box::new(self.session(DECLARE, ANSWER_LIMIT))
+        Box::new(self.session(DECLARE, REPLY_TIMEOUT))
     }
 }
 
@@ -147,7 +147,7 @@ impl Session<'_> {
                         node if its log has errors about `rabbit_fifo_dlx_sup`";
                     return Ok(Err(error.with_message(text)));
                 }
-                answer => return Ok(answer),
+                reply => return Ok(reply),
             }
         }
     }
@@ -209,13 +209,13 @@ impl Session<'_> {
         command: impl AsyncFnOnce(&Channel) -> lapin::Result<T>,
     ) -> Result<Result<T>> {
         let channel = self.take_channel(via).await?;
-        let answer = self.answer(&channel, command(&channel)).await;
-        if answer.is_ok() {
+        let reply = self.call(&channel, command(&channel)).await;
+        if reply.is_ok() {
             self.channels[via as usize] = Some(channel);
         } else {
             self.lock.take_if(|held| held.via == via);
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Sends commands at once, so that they share a round trip. Returns their answers up to the first error, after which the
@@ -226,22 +226,18 @@ impl Session<'_> {
         channel: &Channel,
         mut commands: FuturesOrdered<impl Future<Output = lapin::Result<T>>>,
     ) -> Vec<Result<T>> {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         while !commands.is_empty() {
-            let answer = self.answer(channel, commands.select_next_some()).await;
-            if answers.push_mut(answer).is_err() {
-                return answers;
+            let reply = self.call(channel, commands.select_next_some()).await;
+            if replies.push_mut(reply).is_err() {
+                return replies;
             }
         }
         self.channels[via as usize] = Some(channel.clone());
-        answers
+        replies
     }
 
-    async fn answer<T>(
-        &self,
-        channel: &Channel,
-        command: impl Future<Output = lapin::Result<T>>,
-    ) -> Result<T> {
+    async fn call<T>(&self, channel: &Channel, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
         match within(&SystemClock, self.limit, channel.run(command)).await {
             Some(reply) => reply.map_err(|error| classify(self.operation, &error)),
             None => Err(Error::new(ErrorKind::Timeout, self.operation)),
@@ -286,7 +282,7 @@ impl Locking for Session<'_> {
         let QueueSpec { durable, auto_delete, .. } = *lock;
         let options = QueueDeclareOptions { durable, auto_delete, ..QueueDeclareOptions::default() };
         let declare = channel.queue_declare(lock.name().into(), options, write_table(&lock.arguments)?);
-        let is_free = match channel.answer(self.operation, declare).await {
+        let is_free = match channel.call(self.operation, declare).await {
             Ok(found) => found.consumer_count() == 0,
             Err(error) => return failed_attempt(error),
         };
@@ -295,12 +291,12 @@ impl Locking for Session<'_> {
             self.channels[via as usize] = Some(channel);
             return Ok(Attempt::Taken);
         }
-        // It closes the channel if this call ends early. The broker could otherwise start the consumer later, for good.
+        // It closes the channel if this call ends early. The broker could otherwise start the consumer later, permanently.
         let mut held =
             HeldLock { name: lock.name.clone(), via, channel: channel.clone(), consumer: None, _permit };
         let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
         let consume = channel.basic_consume(lock.name().into(), "".into(), exclusive, Default::default());
-        match channel.answer(self.operation, consume).await {
+        match channel.call(self.operation, consume).await {
             Ok(consumer) => {
                 held.consumer = Some(consumer);
                 (self.channels[via as usize], self.lock) = (Some(channel.clone()), Some(held));
@@ -314,7 +310,7 @@ impl Locking for Session<'_> {
     async fn release_lock(&mut self) {
         let Some(held) = self.lock.take() else { return };
         self.channels[held.via as usize] = None;
-        if let Err(error) = held.channel.answer(self.operation, held.channel.close(200, "".into())).await {
+        if let Err(error) = held.channel.call(self.operation, held.channel.close(200, "".into())).await {
             tracing::debug!(
                 target: LOG, queue = held.name, error = %Escaped(Chain(&error)),
                 "the lock ends with its channel or its connection"
@@ -332,8 +328,8 @@ fn failed_attempt(error: Error) -> Result<Attempt> {
     }
 }
 
-fn outcome(object: &Object, answer: Result<()>) -> Declared {
-    match answer {
+fn outcome(object: &Object, reply: Result<()>) -> Declared {
+    match reply {
         Ok(()) => Declared::Done,
         Err(error) if is_type_conflict(&error) => Declared::OtherType(object.explain(error)),
         Err(error) if is_conflict(&error) => Declared::Conflict(object.explain(error)),
@@ -349,16 +345,16 @@ impl Requests for Session<'_> {
             for object in objects {
                 commands.push_back(object.declare_on(&channel, write_table(object.arguments())?));
             }
-            let answers = self.run_all(via, &channel, commands).await;
-            Ok(objects.iter().zip(answers).map(|(object, answer)| outcome(object, answer)).collect())
+            let replies = self.run_all(via, &channel, commands).await;
+            Ok(objects.iter().zip(replies).map(|(object, reply)| outcome(object, reply)).collect())
         })
     }
 
     fn create<'a>(&'a mut self, via: Via, queue: &'a Object) -> BoxFuture<'a, Result<Vec<Declared>>> {
         Box::pin(async move {
-            let answer = self.declare(via, queue).await?;
+            let reply = self.declare(via, queue).await?;
             self.release_lock().await;
-            Ok(vec![outcome(queue, answer)])
+            Ok(vec![outcome(queue, reply)])
         })
     }
 
@@ -366,15 +362,15 @@ impl Requests for Session<'_> {
         Box::pin(async move {
             let channel = self.take_channel(via).await?;
             let commands = queues.iter().map(|queue| count(&channel, queue)).collect();
-            let mut answers = Vec::new();
+            let mut replies = Vec::new();
             for found in self.run_all(via, &channel, commands).await {
                 match is_missing(found) {
                     // This queue is the first one of the next call, which then fails.
-                    Err(_) if !answers.is_empty() => break,
-                    answer => answers.push(answer?),
+                    Err(_) if !replies.is_empty() => break,
+                    reply => replies.push(reply?),
                 }
             }
-            Ok(answers)
+            Ok(replies)
         })
     }
 

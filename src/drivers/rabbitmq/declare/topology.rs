@@ -10,7 +10,7 @@ use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::difference::{Difference, is_conflict};
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
-use crate::drivers::rabbitmq::delay::Found;
+use crate::drivers::rabbitmq::delay::FoundWaitQueues;
 use crate::drivers::rabbitmq::facts::keyed::{keyed_queue, unsuitable};
 use crate::drivers::rabbitmq::inspect::checks::{hazards_of, inspect_after};
 use crate::drivers::rabbitmq::inspect::profile::Profile;
@@ -331,7 +331,7 @@ impl Client {
         session.lock(Via::Consuming, queue).await?;
         let waits = match self.find_wait_queues(DELETE, queue).await {
             // Newer releases show them only to a user who may use them.
-            Err(error) if lacks_permission(&error) => Found::new(queue),
+            Err(error) if lacks_permission(&error) => FoundWaitQueues::new(queue),
             found => found?,
         };
         for wait in &waits.queues {

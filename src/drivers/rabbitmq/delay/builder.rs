@@ -1,4 +1,4 @@
-//! Declares the parts of a way before a message takes it. A driver adds only its [`Commands`].
+//! Declares the parts of a delay path before a message takes it. A driver adds only its [`Commands`].
 //!
 //! Whatever lasts is declared under the [lock](lock) of the queue, after a look-up of that queue. So no message enters a wait
 //! queue that may still vanish, and nothing is created for a queue that `delete_queue` has removed.
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::delays::Delay;
-use super::{Group, Part, Way};
+use super::{DelayPath, Group, Part};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::restore::lock::{self, Locking};
 use crate::drivers::rabbitmq::restore::{Object, Via};
@@ -29,18 +29,18 @@ pub(crate) const DECLARE_WAIT_QUEUE: &str = "declare wait queue";
 const REFUSAL_TIME: Duration = Duration::from_secs(20);
 
 /// The time for which a source that starts or ends waits for the binding of its queue.
-const BINDING_LIMIT: Duration = Duration::from_secs(2);
+const BINDING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time for which a retry waits for its declarations. The engine requeues it after 10 s, which skips its delay.
-const RETRY_LIMIT: Duration = Duration::from_secs(5);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for which a task tries to create a wait queue that a message has asked for in vain.
-const FINISH_LIMIT: Duration = Duration::from_secs(300);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The pause between two attempts to reach the broker.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The I/O that a driver gives to the [`WayBuilder`], for the ways of one queue.
+/// The I/O that a driver gives to the [`DelayPathBuilder`], for the delay paths of one queue.
 pub(crate) trait Commands: Locking {
     /// Waits until the queue is restored after a lost connection, which may need its lock.
     fn catch_up(&mut self) -> impl Future<Output = Result<()>> + Send;
@@ -59,7 +59,7 @@ pub(crate) trait Commands: Locking {
     fn end(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// The origin of a message, which decides what happens if the broker cannot declare its way just now.
+/// The origin of a message, which decides what happens if the broker cannot declare its delay path just now.
 #[derive(Clone, Copy)]
 pub(crate) enum Sender {
     /// Waits for a lost connection for up to this time.
@@ -74,16 +74,16 @@ impl Sender {
         match self {
             Self::Publisher(_) => Some(work.await),
             Self::Source => {
-                let left = after(start, RETRY_LIMIT).saturating_duration_since(SystemClock.now());
+                let left = after(start, RETRY_TIMEOUT).saturating_duration_since(SystemClock.now());
                 within(&SystemClock, left, work).await
             }
         }
     }
 }
 
-/// Remembers what this process has declared for the ways of each queue.
+/// Remembers what this process has declared for the delay paths of each queue.
 #[derive(Default)]
-pub(crate) struct WayBuilder {
+pub(crate) struct DelayPathBuilder {
     queues: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Declared>>>>,
     /// The wait queues that the broker has neither created nor refused, each with the time at which a message first needed it.
     unfinished: Mutex<HashMap<Unfinished, Instant>>,
@@ -108,13 +108,13 @@ struct Declared {
     slow_until: Option<Instant>,
 }
 
-impl WayBuilder {
-    /// Declares the missing parts of a way, and calls `publish`. Repeats both once if someone has deleted a part.
+impl DelayPathBuilder {
+    /// Declares the missing parts of a delay path, and calls `publish`. Repeats both once if someone has deleted a part.
     ///
     /// Returns `AlreadyClaimed` for the exclusive queue of another connection, unless its owner has [claimed](Self::claim) it.
     pub(crate) async fn send<F: Future<Output = Result<()>>>(
         &self,
-        way: &Way<'_>,
+        path: &DelayPath<'_>,
         sender: Sender,
         mut commands: impl Commands,
         publish: impl Fn() -> F,
@@ -122,26 +122,31 @@ impl WayBuilder {
         let mut is_first = true;
         loop {
             let start = SystemClock.now();
-            let sent = match self.build_for(sender, way, &mut commands).await {
+            let sent = match self.build_for(sender, path, &mut commands).await {
                 Ok(()) => publish().await,
                 failed => failed,
             };
             match sent {
                 Err(error) if is_missing(&error) && std::mem::take(&mut is_first) => {
-                    self.of(way.queue).lock().await.forget_before(start);
+                    self.of(path.queue).lock().await.forget_before(start);
                 }
                 sent => return sent,
             }
         }
     }
 
-    async fn build_for(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+    async fn build_for(
+        &self,
+        sender: Sender,
+        path: &DelayPath<'_>,
+        commands: &mut impl Commands,
+    ) -> Result<()> {
         let start = SystemClock.now();
         loop {
-            let Err(error) = self.build(sender, way, commands).await else { return Ok(()) };
+            let Err(error) = self.build(sender, path, commands).await else { return Ok(()) };
             match (sender, error.kind()) {
-                (Sender::Publisher(patience), ErrorKind::Disconnected)
-                    if SystemClock.now() < after(start, patience) =>
+                (Sender::Publisher(max_wait), ErrorKind::Disconnected)
+                    if SystemClock.now() < after(start, max_wait) =>
                 {
                     SystemClock.sleep(PAUSE).await;
                 }
@@ -151,12 +156,12 @@ impl WayBuilder {
         }
     }
 
-    async fn build(&self, sender: Sender, way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
+    async fn build(&self, sender: Sender, path: &DelayPath<'_>, commands: &mut impl Commands) -> Result<()> {
         let start = SystemClock.now();
-        let declared = self.of(way.queue);
+        let declared = self.of(path.queue);
         let mut declared = sender.wait(start, declared.lock()).await.ok_or_else(timeout)?;
         let now = SystemClock.now();
-        let missing = Vec::from_iter(way.parts().filter(|part| !declared.trusts(*part, now)));
+        let missing = Vec::from_iter(path.parts().filter(|part| !declared.trusts(*part, now)));
         if missing.is_empty() {
             return Ok(());
         }
@@ -164,17 +169,17 @@ impl WayBuilder {
         if let Some((_, error)) = failures.find(|(end, _)| start <= *end) {
             return Err(error.clone());
         }
-        let begun = self.begin(way, &missing, now);
+        let begun = self.begin(path, &missing, now);
         if matches!(sender, Sender::Source) && declared.slow_until > Some(now) {
             return Err(timeout());
         }
         let add = Box::pin(async {
-            let added = declared.add(way, &missing, commands).await;
+            let added = declared.add(path, &missing, commands).await;
             commands.end().await;
             added
         });
         let Some(added) = sender.wait(start, add).await else {
-            declared.slow_until = Some(after(SystemClock.now(), RETRY_LIMIT));
+            declared.slow_until = Some(after(SystemClock.now(), RETRY_TIMEOUT));
             return Err(timeout());
         };
         if !added.as_ref().is_err_and(is_undecided) {
@@ -184,11 +189,11 @@ impl WayBuilder {
     }
 
     /// Notes the quorum queues among the `missing` parts as unfinished, and returns them.
-    fn begin(&self, way: &Way<'_>, missing: &[Part], now: Instant) -> Vec<Unfinished> {
+    fn begin(&self, path: &DelayPath<'_>, missing: &[Part], now: Instant) -> Vec<Unfinished> {
         let mut begun = Vec::new();
-        for &part in missing.iter().filter(|_| !way.is_temporary()) {
+        for &part in missing.iter().filter(|_| !path.is_temporary()) {
             if let Part::Queue(group, delay) = part {
-                let unfinished = begun.push_mut(Unfinished { queue: way.queue.to_owned(), group, delay });
+                let unfinished = begun.push_mut(Unfinished { queue: path.queue.to_owned(), group, delay });
                 self.unfinished.lock().entry(unfinished.clone()).or_insert(now);
                 self.has_unfinished.notify_one();
             }
@@ -201,17 +206,18 @@ impl WayBuilder {
         while self.unfinished.lock().is_empty() {
             self.has_unfinished.notified().await;
         }
-        SystemClock.sleep(RETRY_LIMIT).await;
+        SystemClock.sleep(RETRY_TIMEOUT).await;
         let (mut unfinished, now) = (self.unfinished.lock(), SystemClock.now());
-        unfinished.retain(|_, since| now < after(*since, FINISH_LIMIT));
+        unfinished.retain(|_, since| now < after(*since, FINISH_TIMEOUT));
         unfinished.keys().cloned().collect()
     }
 
     /// Tries to create a wait queue. It stays unfinished unless the broker creates or refuses it.
     pub(crate) async fn finish(&self, unfinished: &Unfinished, mut commands: impl Commands) {
         let &Unfinished { ref queue, group, delay } = unfinished;
-        let way = Way { queue, group, delay: Duration::from_millis(delay.millis), delays: vec![delay] };
-        let built = self.build(Sender::Publisher(Duration::ZERO), &way, &mut commands).await;
+        let path =
+            DelayPath { queue, group, delay: Duration::from_millis(delay.millis), delays: vec![delay] };
+        let built = self.build(Sender::Publisher(Duration::ZERO), &path, &mut commands).await;
         if !built.as_ref().is_err_and(is_undecided) {
             self.unfinished.lock().remove(unfinished);
         }
@@ -222,8 +228,8 @@ impl WayBuilder {
 
     /// Binds a queue again, which may have been deleted and created. The broker keeps its due messages until then.
     pub(crate) async fn rebind(queue: &str, mut commands: impl Commands) -> Result<()> {
-        let binding = [Way::back_to(queue).back_binding()];
-        match limited(commands.declare(Via::Consuming, &binding)).await {
+        let binding = [DelayPath::back_to(queue).back_binding()];
+        match with_timeout(commands.declare(Via::Consuming, &binding)).await {
             // No message has waited.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             bound => bound,
@@ -232,22 +238,22 @@ impl WayBuilder {
 
     /// Lets delayed messages reach a queue that `claim` has just created. No other connection can bind it.
     pub(crate) async fn claim(queue: &str, mut commands: impl Commands) -> Result<()> {
-        let way = Way::back_to(queue);
+        let path = DelayPath::back_to(queue);
         let bind = async {
-            commands.declare(Via::Consuming, &way.objects(Part::Back)).await?;
+            commands.declare(Via::Consuming, &path.objects(Part::Back)).await?;
             // Wait queues and publishers of stored format 7 need their auto-delete exchange. Only its first binding is safe,
             // because nothing deletes it until then.
-            if commands.has_exchange(&way.format_7_back()).await? {
+            if commands.has_exchange(&path.format_7_back()).await? {
                 return Ok(());
             }
-            commands.declare(Via::Consuming, &way.format_7_back_objects()).await
+            commands.declare(Via::Consuming, &path.format_7_back_objects()).await
         };
-        limited(bind).await
+        with_timeout(bind).await
     }
 
     /// Undoes [`claim`](Self::claim), before the queue is deleted. Due messages wait for its next owner.
     pub(crate) async fn release_claim(queue: &str, mut commands: impl Commands) -> Result<()> {
-        limited(commands.delete_exchange(&Way::back_to(queue).back())).await
+        with_timeout(commands.delete_exchange(&DelayPath::back_to(queue).back())).await
     }
 
     fn of(&self, queue: &str) -> Arc<tokio::sync::Mutex<Declared>> {
@@ -274,23 +280,28 @@ impl Declared {
         self.at.get(&part).is_some_and(|at| now < after(*at, part.trusted_for()))
     }
 
-    /// Declares the `missing` parts of a way, and notes the result of each.
-    async fn add(&mut self, way: &Way<'_>, missing: &[Part], commands: &mut impl Commands) -> Result<()> {
+    /// Declares the `missing` parts of a delay path, and notes the result of each.
+    async fn add(
+        &mut self,
+        path: &DelayPath<'_>,
+        missing: &[Part],
+        commands: &mut impl Commands,
+    ) -> Result<()> {
         commands.catch_up().await?;
         let creates_quorum_queue =
-            !way.is_temporary() && missing.iter().any(|part| matches!(part, Part::Queue(..)));
+            !path.is_temporary() && missing.iter().any(|part| matches!(part, Part::Queue(..)));
         let via = if creates_quorum_queue { Via::Separate } else { Via::Consuming };
         match missing {
             [Part::Destination, ..] => {
-                self.note(Part::Destination, find_destination(way, commands).await.map(drop))?
+                self.note(Part::Destination, find_destination(path, commands).await.map(drop))?
             }
-            _ if way.is_temporary() => {}
-            [Part::Back] => return self.note(Part::Back, renew_back(way, commands).await),
+            _ if path.is_temporary() => {}
+            [Part::Back] => return self.note(Part::Back, renew_back(path, commands).await),
             // Even a recent exchange may have ended with an earlier queue of this name.
-            _ => self.note(Part::Back, lock_and_declare_back(way, via, commands).await)?,
+            _ => self.note(Part::Back, lock_and_declare_back(path, via, commands).await)?,
         }
         for &part in missing.iter().filter(|part| !matches!(part, Part::Destination | Part::Back)) {
-            self.note(part, commands.declare(via, &way.objects(part)).await)?;
+            self.note(part, commands.declare(via, &path.objects(part)).await)?;
         }
         Ok(())
     }
@@ -322,22 +333,22 @@ impl Declared {
 }
 
 /// Returns true if this process can bind the queue, and `Unroutable` if that is missing.
-async fn find_destination(way: &Way<'_>, commands: &mut impl Commands) -> Result<bool> {
+async fn find_destination(path: &DelayPath<'_>, commands: &mut impl Commands) -> Result<bool> {
     match commands.look_up().await {
         Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(false),
         // A connect does not find a virtual host.
         Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => {
-            Err(Error::new(ErrorKind::Unroutable, "publish").with_context("queue", way.queue))
+            Err(Error::new(ErrorKind::Unroutable, "publish").with_context("queue", path.queue))
         }
         found => found.map(|()| true),
     }
 }
 
 /// Repeats the binding of the queue. That needs no lock, because it ends with the queue.
-async fn renew_back(way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
-    match commands.declare(Via::Consuming, &[way.back_binding()]).await {
+async fn renew_back(path: &DelayPath<'_>, commands: &mut impl Commands) -> Result<()> {
+    match commands.declare(Via::Consuming, &[path.back_binding()]).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            lock_and_declare_back(way, Via::Consuming, commands).await
+            lock_and_declare_back(path, Via::Consuming, commands).await
         }
         // The exchange exists, so the owner of the queue has claimed it.
         Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(()),
@@ -345,13 +356,13 @@ async fn renew_back(way: &Way<'_>, commands: &mut impl Commands) -> Result<()> {
     }
 }
 
-async fn lock_and_declare_back(way: &Way<'_>, via: Via, commands: &mut impl Commands) -> Result<()> {
+async fn lock_and_declare_back(path: &DelayPath<'_>, via: Via, commands: &mut impl Commands) -> Result<()> {
     // A missing queue is not worth a lock and its connection.
-    find_destination(way, commands).await?;
-    lock::acquire(commands, via, DECLARE_WAIT_QUEUE, way.queue).await?;
-    if find_destination(way, commands).await? {
-        commands.declare(Via::Consuming, &way.objects(Part::Back)).await
-    } else if commands.has_exchange(&way.back()).await? {
+    find_destination(path, commands).await?;
+    lock::acquire(commands, via, DECLARE_WAIT_QUEUE, path.queue).await?;
+    if find_destination(path, commands).await? {
+        commands.declare(Via::Consuming, &path.objects(Part::Back)).await
+    } else if commands.has_exchange(&path.back()).await? {
         Ok(())
     } else {
         let text = "the queue is exclusive to another connection";
@@ -359,8 +370,8 @@ async fn lock_and_declare_back(way: &Way<'_>, via: Via, commands: &mut impl Comm
     }
 }
 
-async fn limited(commands: impl Future<Output = Result<()>>) -> Result<()> {
-    within(&SystemClock, BINDING_LIMIT, commands).await.unwrap_or_else(|| Err(timeout()))
+async fn with_timeout(commands: impl Future<Output = Result<()>>) -> Result<()> {
+    within(&SystemClock, BINDING_TIMEOUT, commands).await.unwrap_or_else(|| Err(timeout()))
 }
 
 fn timeout() -> Error {

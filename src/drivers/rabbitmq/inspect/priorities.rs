@@ -9,7 +9,7 @@ use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::inspect::checks::{declaration_of, inspect, inspect_again};
 use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::drivers::rabbitmq::rules::declaration::Declaration;
-use crate::drivers::rabbitmq::rules::priority_guard::{Sorting, needs_guard};
+use crate::drivers::rabbitmq::rules::priority_guard::{PriorityFacts, needs_guard};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
@@ -17,7 +17,7 @@ const OPERATION: &str = "publish";
 
 impl Client {
     /// Calls `send` with a message for this queue, unless the queue would not honour its priority.
-    pub(in crate::drivers::rabbitmq) async fn guarded<T, F: Future<Output = Result<T>>>(
+    pub(in crate::drivers::rabbitmq) async fn with_priority_check<T, F: Future<Output = Result<T>>>(
         &self,
         queue: &str,
         message: Message,
@@ -26,12 +26,12 @@ impl Client {
         if !needs_guard(queue, &message) {
             return send(message).await;
         }
-        let look = |previous| Box::pin(self.find_sorting(queue, previous));
-        Box::pin(self.priorities().publish(queue, message, self.consuming().publish_timeout(), look, send))
+        let inspect = |previous| Box::pin(self.inspect_priorities(queue, previous));
+        Box::pin(self.priorities().publish(queue, message, self.consuming().publish_timeout(), inspect, send))
             .await
     }
 
-    async fn find_sorting(&self, queue: &str, previous: Option<Arc<Inspected>>) -> Result<Inspected> {
+    async fn inspect_priorities(&self, queue: &str, previous: Option<Arc<Inspected>>) -> Result<Inspected> {
         if let Some(declaration) = self.own_exclusive_queue(queue) {
             return Ok(Inspected::Queue { profile: Profile::exclusive(declaration, None), is_keyed: false });
         }

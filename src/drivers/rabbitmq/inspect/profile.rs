@@ -5,7 +5,7 @@ use crate::drivers::rabbitmq::facts::keyed;
 use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::rules::declaration::{Declaration, Version};
 use crate::drivers::rabbitmq::rules::has_exceeded_limit;
-use crate::drivers::rabbitmq::rules::priority_guard::Sorting;
+use crate::drivers::rabbitmq::rules::priority_guard::PriorityFacts;
 use crate::message::Message;
 
 /// The release in which quorum queues began to tell requeues from failures, to time out single consumers, and to compact their log.
@@ -200,7 +200,7 @@ pub(in crate::drivers::rabbitmq) enum Inspected {
     Stream,
 }
 
-impl Sorting for Inspected {
+impl PriorityFacts for Inspected {
     fn levels(&self) -> Option<Levels> {
         match self {
             Self::Queue { profile, .. } => profile.levels(),

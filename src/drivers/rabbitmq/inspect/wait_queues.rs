@@ -3,7 +3,7 @@
 use futures::future::try_join_all;
 
 use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::delay::{Found, possible_wait_queues};
+use crate::drivers::rabbitmq::delay::{FoundWaitQueues, possible_wait_queues};
 use crate::error::Result;
 
 /// The number of channels on which wait queues are looked up. Each missing one ends its channel.
@@ -15,18 +15,18 @@ impl Client {
         &self,
         operation: &'static str,
         queue: &str,
-    ) -> Result<Found> {
-        let mut found = Found::new(queue);
+    ) -> Result<FoundWaitQueues> {
+        let mut found = FoundWaitQueues::new(queue);
         for possible in possible_wait_queues(queue) {
             if !self.has_exchange(operation, &possible.entrance).await? {
                 continue;
             }
             let mut queues = Vec::new();
             for names in possible.queues.chunks(LOOKUPS) {
-                let answers =
+                let replies =
                     try_join_all(names.iter().map(|name| self.has_exchange(operation, name))).await?;
                 queues.extend(
-                    names.iter().zip(answers).filter(|(_, exists)| *exists).map(|(name, _)| name.clone()),
+                    names.iter().zip(replies).filter(|(_, exists)| *exists).map(|(name, _)| name.clone()),
                 );
             }
             found.add(possible, queues);

@@ -24,7 +24,7 @@ const MANY: usize = 200;
 ///
 /// A publish holds a [`Slot`] while it waits for its channel, and then an `Arc<T>` until it is confirmed, even if its caller
 /// has given up. So a lane is idle exactly if this table has the only references.
-pub(super) struct Outlets<T>(HashMap<Lane, Entry<T>>);
+pub(super) struct ChannelTable<T>(HashMap<Lane, Entry<T>>);
 
 struct Entry<T> {
     cell: Arc<OnceCell<Arc<T>>>,
@@ -43,7 +43,7 @@ impl<T> Entry<T> {
             return false;
         }
         fence(Ordering::Acquire);
-        self.cell.get().is_none_or(|outlet| Arc::strong_count(outlet) == 1)
+        self.cell.get().is_none_or(|lane_channel| Arc::strong_count(lane_channel) == 1)
     }
 }
 
@@ -73,7 +73,7 @@ impl<T> Slot<T> {
     }
 }
 
-impl<T> Outlets<T> {
+impl<T> ChannelTable<T> {
     pub(in crate::drivers::rabbitmq) fn new() -> Self {
         Self(HashMap::new())
     }
@@ -83,8 +83,8 @@ impl<T> Outlets<T> {
         if let Some(entry) = self.0.get_mut(lane) {
             entry.messages += 1;
             match entry.cell.get() {
-                Some(outlet) if !is_open(outlet) => {}
-                Some(outlet) if !entry.has_waiters() => return Found::Ready(Arc::clone(outlet)),
+                Some(lane_channel) if !is_open(lane_channel) => {}
+                Some(lane_channel) if !entry.has_waiters() => return Found::Ready(Arc::clone(lane_channel)),
                 _ => return Found::Pending(Slot(Arc::clone(&entry.cell))),
             }
         }
@@ -102,7 +102,7 @@ impl<T> Outlets<T> {
     }
 
     pub(in crate::drivers::rabbitmq) fn retain(&mut self, mut keeps: impl FnMut(&Lane, &T) -> bool) {
-        self.0.retain(|lane, entry| entry.cell.get().is_none_or(|outlet| keeps(lane, outlet)));
+        self.0.retain(|lane, entry| entry.cell.get().is_none_or(|lane_channel| keeps(lane, lane_channel)));
     }
 
     /// Removes an idle channel if there are so many that a new lane should not open another.
@@ -121,7 +121,8 @@ impl<T> Outlets<T> {
 
     fn take_least_used(&mut self, max_messages: u64, fits: impl Fn(&T) -> bool) -> Option<Arc<T>> {
         let idle = self.0.iter().filter(|(_, entry)| entry.messages <= max_messages && entry.is_idle());
-        let fitting = idle.filter(|(_, entry)| entry.cell.get().is_some_and(|outlet| fits(outlet)));
+        let fitting =
+            idle.filter(|(_, entry)| entry.cell.get().is_some_and(|lane_channel| fits(lane_channel)));
         let lane = fitting.min_by_key(|(_, entry)| entry.messages)?.0.clone();
         self.0.remove(&lane)?.cell.get().cloned()
     }
@@ -144,16 +145,16 @@ mod tests {
     use futures::{FutureExt, StreamExt};
     use tokio::sync::Semaphore;
 
-    use super::{FEW, Found, Lane, MANY, Outlets};
+    use super::{ChannelTable, FEW, Found, Lane, MANY};
 
     fn lane(number: usize) -> Lane {
         Lane::Queue(number.to_string().into())
     }
 
     /// Returns the channel of a lane, which has the same number. Dropping it confirms the message.
-    fn publish(outlets: &mut Outlets<usize>, number: usize) -> Arc<usize> {
-        match outlets.enter(&lane(number), |_| true) {
-            Found::Ready(outlet) => outlet,
+    fn publish(channels: &mut ChannelTable<usize>, number: usize) -> Arc<usize> {
+        match channels.enter(&lane(number), |_| true) {
+            Found::Ready(lane_channel) => lane_channel,
             Found::Pending(slot) => {
                 slot.get_or_open(async || Ok(Arc::new(number))).now_or_never().unwrap().unwrap()
             }
@@ -162,47 +163,47 @@ mod tests {
 
     #[test]
     fn a_channel_closes_only_after_a_whole_period_with_nothing_unconfirmed() {
-        let mut outlets = Outlets::new();
-        publish(&mut outlets, 0);
-        let unconfirmed = publish(&mut outlets, 1);
+        let mut channels = ChannelTable::new();
+        publish(&mut channels, 0);
+        let unconfirmed = publish(&mut channels, 1);
         for expected in [[true, true, true], [false, true, true]] {
-            publish(&mut outlets, 2);
-            outlets.sweep();
-            assert_eq!([0, 1, 2].map(|number| outlets.get(&lane(number)).is_some()), expected);
+            publish(&mut channels, 2);
+            channels.sweep();
+            assert_eq!([0, 1, 2].map(|number| channels.get(&lane(number)).is_some()), expected);
         }
         drop(unconfirmed);
-        outlets.sweep();
-        assert!(outlets.0.is_empty());
+        channels.sweep();
+        assert!(channels.0.is_empty());
     }
 
     #[test]
     fn a_channel_with_an_unconfirmed_message_is_never_taken() {
-        let mut outlets = Outlets::new();
-        let unconfirmed = publish(&mut outlets, 0);
-        assert_eq!(outlets.take_idle(|_| true), None);
+        let mut channels = ChannelTable::new();
+        let unconfirmed = publish(&mut channels, 0);
+        assert_eq!(channels.take_idle(|_| true), None);
         drop(unconfirmed);
-        assert_eq!(outlets.take_idle(|_| false), None);
-        assert_eq!(outlets.take_idle(|_| true), Some(Arc::new(0)));
+        assert_eq!(channels.take_idle(|_| false), None);
+        assert_eq!(channels.take_idle(|_| true), Some(Arc::new(0)));
     }
 
     #[test]
     fn a_regular_destination_keeps_its_channel_until_there_are_many() {
-        let mut outlets = Outlets::new();
-        publish(&mut outlets, 0);
+        let mut channels = ChannelTable::new();
+        publish(&mut channels, 0);
         for number in 1..=MANY {
-            assert_eq!(outlets.take_surplus(|_| true), (number == FEW).then(|| Arc::new(0)));
-            publish(&mut outlets, number);
-            publish(&mut outlets, number);
+            assert_eq!(channels.take_surplus(|_| true), (number == FEW).then(|| Arc::new(0)));
+            publish(&mut channels, number);
+            publish(&mut channels, number);
         }
-        assert!(outlets.take_surplus(|_| true).is_some());
+        assert!(channels.take_surplus(|_| true).is_some());
     }
 
     #[tokio::test]
     async fn a_new_message_does_not_overtake_those_that_have_waited_for_the_channel() {
-        let outlets = Mutex::new(Outlets::new());
+        let channels = Mutex::new(ChannelTable::new());
         let opened = Semaphore::new(0);
         let send = async |number: usize| {
-            let found = outlets.lock().unwrap().enter(&lane(0), |()| true);
+            let found = channels.lock().unwrap().enter(&lane(0), |()| true);
             if let Found::Pending(slot) = found {
                 slot.get_or_open(|| opened.acquire().map(|_| Ok(Arc::new(())))).await.unwrap();
             }

@@ -43,7 +43,7 @@ impl Lane {
 }
 
 /// The way of one message.
-pub(super) struct Passage {
+pub(super) struct Assignment {
     pub(super) lane: Lane,
     pub(in crate::drivers::rabbitmq) window: Arc<Window>,
     /// The number of places that the message needs in the window.
@@ -61,21 +61,21 @@ pub(super) struct Lanes {
 impl Lanes {
     /// Returns the way of the next message, which has `size` bytes. Calls `has_bulk` to learn if the connection for bulk is
     /// open, with true if it would help.
-    pub(in crate::drivers::rabbitmq) fn pass(
+    pub(in crate::drivers::rabbitmq) fn assign(
         &mut self,
         lane: Lane,
         size: usize,
         has_bulk: impl FnOnce(bool) -> bool,
-    ) -> Passage {
+    ) -> Assignment {
         // A queue leaves the connection only when nothing is unconfirmed, because later messages could overtake.
         let is_free = self.bulk.as_ref().and_then(|owner| self.windows.get(owner)).is_none_or(is_idle);
         let window = self.window(&lane);
         let units = |unit| u32::try_from(size / unit).unwrap_or(u32::MAX).max(1);
         let weight = units(UNIT).saturating_mul(BULK_FACTOR);
-        let Lane::Queue(queue) = &lane else { return Passage { lane, window, weight } };
+        let Lane::Queue(queue) = &lane else { return Assignment { lane, window, weight } };
         if self.bulk.as_ref() == Some(&lane) {
             if !is_free || has_bulk(false) {
-                return Passage {
+                return Assignment {
                     lane: Lane::Bulk(queue.clone()),
                     window,
                     weight: weight.min(units(BULK_UNIT)),
@@ -84,11 +84,11 @@ impl Lanes {
             self.bulk = None;
         } else if is_free && window.is_full() && units(BULK_UNIT) < weight && has_bulk(true) {
             // The first message needs the whole window, so it waits until all on the other connection are confirmed.
-            let first = Passage { lane: Lane::Bulk(queue.clone()), window, weight: PLACES };
+            let first = Assignment { lane: Lane::Bulk(queue.clone()), window, weight: PLACES };
             self.bulk = Some(lane);
             return first;
         }
-        Passage { lane, window, weight }
+        Assignment { lane, window, weight }
     }
 
     fn window(&mut self, lane: &Lane) -> Arc<Window> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::channel_table::Outlets;
+use super::channel_table::ChannelTable;
 use super::replies::Replies;
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after};
@@ -24,7 +24,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(1);
 
 /// The channel of a lane.
-pub(super) struct Outlet {
+pub(super) struct LaneChannel {
     pub(super) channel: Channel,
     /// Only an exchange returns some messages and routes others.
     pub(super) returns: Option<Returns>,
@@ -32,7 +32,7 @@ pub(super) struct Outlet {
     pub(super) replies: Option<Replies>,
 }
 
-impl Outlet {
+impl LaneChannel {
     pub(super) fn is_open(&self) -> bool {
         self.channel.status().connected() && self.replies.as_ref().is_none_or(Replies::is_listening)
     }
@@ -58,19 +58,19 @@ pub(super) struct Pool {
 
 /// The state that a pool shares with its task.
 struct Shared {
-    outlets: Mutex<Outlets<Outlet>>,
+    channels: Mutex<ChannelTable<LaneChannel>>,
     connection: Arc<Connection>,
     bulk: Arc<Connection>,
 }
 
 impl Pool {
     pub(in crate::drivers::rabbitmq) fn new(connection: Arc<Connection>, bulk: Arc<Connection>) -> Self {
-        let shared = Arc::new(Shared { outlets: Mutex::new(Outlets::new()), connection, bulk });
+        let shared = Arc::new(Shared { channels: Mutex::new(ChannelTable::new()), connection, bulk });
         Self { shared, full_since: tokio::sync::Mutex::default(), sweeper: Mutex::default() }
     }
 
-    pub(in crate::drivers::rabbitmq) fn outlets(&self) -> MutexGuard<'_, Outlets<Outlet>> {
-        self.shared.outlets()
+    pub(in crate::drivers::rabbitmq) fn channels(&self) -> MutexGuard<'_, ChannelTable<LaneChannel>> {
+        self.shared.channels()
     }
 
     /// Returns a channel that no lane has, and on which nothing is unconfirmed. Cancel safe.
@@ -109,15 +109,17 @@ impl Pool {
     async fn search(&self, connection: &Connection) -> Result<Option<Channel>> {
         let open = connection.open().await?;
         // An older connection may have an expired login, or lead to a node that is cut off.
-        let fits = |outlet: &Outlet| open.owns(&outlet.channel) && outlet.is_open();
+        let fits = |lane_channel: &LaneChannel| open.owns(&lane_channel.channel) && lane_channel.is_open();
         // A channel can have only one consumer of replies, so it closes instead, and makes room for another.
-        let reuse = |outlet: Arc<Outlet>| outlet.replies.is_none().then(|| outlet.channel.clone());
-        let surplus = self.outlets().take_surplus(fits);
+        let reuse = |lane_channel: Arc<LaneChannel>| {
+            lane_channel.replies.is_none().then(|| lane_channel.channel.clone())
+        };
+        let surplus = self.channels().take_surplus(fits);
         if let Some(channel) = surplus.and_then(reuse) {
             return Ok(Some(channel));
         }
         let opened = connection.channel_unless_full().await?;
-        Ok(opened.or_else(|| self.outlets().take_idle(fits).and_then(reuse)))
+        Ok(opened.or_else(|| self.channels().take_idle(fits).and_then(reuse)))
     }
 
     fn start_sweeper(&self) {
@@ -139,8 +141,8 @@ impl Pool {
 }
 
 impl Shared {
-    fn outlets(&self) -> MutexGuard<'_, Outlets<Outlet>> {
-        self.outlets.lock()
+    fn channels(&self) -> MutexGuard<'_, ChannelTable<LaneChannel>> {
+        self.channels.lock()
     }
 
     async fn sweep(self: Arc<Self>) {
@@ -152,8 +154,8 @@ impl Shared {
             if self.connection.is_blocked() || self.bulk.is_blocked() {
                 continue;
             }
-            self.outlets().sweep();
-            if had_bulk_connection && !self.outlets().has_bulk() {
+            self.channels().sweep();
+            if had_bulk_connection && !self.channels().has_bulk() {
                 self.bulk.release();
             }
         }

@@ -15,13 +15,13 @@ use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 
 use super::channel_table::Found;
-use super::lanes::{Lane, Lanes, MAX_UNCONFIRMED, Passage};
-use super::pool::{Outlet, Pool, Purpose};
+use super::lanes::{Assignment, Lane, Lanes, MAX_UNCONFIRMED};
+use super::pool::{LaneChannel, Pool, Purpose};
 use super::replies::Replies;
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::connect::CLOSE_LIMIT;
+use crate::drivers::rabbitmq::connect::CLOSE_TIMEOUT;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::drivers::rabbitmq::connect::errors::{alarm, classify, is_forbidden};
@@ -52,11 +52,11 @@ const MAX_BODY: usize = 512 << 20;
 #[derive(Clone, Copy)]
 pub(in crate::drivers::rabbitmq) enum Target<'a> {
     Queue(&'a str),
-    /// An exchange that routes all messages for this `stop` to one queue. They share a lane, as those for a queue do.
+    /// An exchange that routes all messages for this `first_hop` to one queue. They share a lane, as those for a queue do.
     Through {
         exchange: &'a str,
         key: &'a str,
-        stop: &'a str,
+        first_hop: &'a str,
     },
     /// An exchange that must have a queue for the key.
     Exchange {
@@ -86,7 +86,7 @@ impl<'a> Target<'a> {
     fn lane(self) -> Result<Lane> {
         Ok(match self {
             Self::Queue(queue) if is_reply_address(queue) => Lane::Replies,
-            Self::Queue(queue) | Self::Through { stop: queue, .. } => {
+            Self::Queue(queue) | Self::Through { first_hop: queue, .. } => {
                 Lane::Queue(short("the queue name", queue)?)
             }
             Self::Exchange { exchange, .. } => Lane::Exchange(short("the exchange name", exchange)?),
@@ -150,7 +150,7 @@ impl Publisher {
         self.send(target, target.lane()?, copy, OnOutage::Fail, |_| {}).await
     }
 
-    /// Publishes a request, and waits for its reply without a time limit.
+    /// Publishes a request, and waits for its reply without a timeout.
     pub(in crate::drivers::rabbitmq) async fn request(
         &self,
         target: Target<'_>,
@@ -159,11 +159,11 @@ impl Publisher {
         let lane = Lane::Requests(Box::new(target.lane()?));
         let request = request.clone().with_reply_to(DIRECT_REPLY_TO);
         let (caller, reply) = oneshot::channel();
-        // The outlet keeps the channel from being closed as idle.
+        // The lane channel keeps the channel from being closed as idle.
         let mut _waiting = None;
-        let sent = pin!(self.send(target, lane, &request, OnOutage::Wait, |outlet| {
-            let call = outlet.replies.as_ref().map(|replies| replies.calls.add(&request, (), caller));
-            _waiting = Some((call, Arc::clone(outlet)));
+        let sent = pin!(self.send(target, lane, &request, OnOutage::Wait, |lane_channel| {
+            let call = lane_channel.replies.as_ref().map(|replies| replies.calls.add(&request, (), caller));
+            _waiting = Some((call, Arc::clone(lane_channel)));
         }));
         // A queue that syncs to its disk can confirm the request after it was answered.
         match select(reply, sent).await {
@@ -177,18 +177,18 @@ impl Publisher {
         }
     }
 
-    /// Calls `on_outlet` just before the message is sent.
+    /// Calls `on_lane_channel` just before the message is sent.
     async fn send(
         &self,
         target: Target<'_>,
         lane: Lane,
         message: &Message,
         on_outage: OnOutage,
-        on_outlet: impl FnOnce(&Arc<Outlet>),
+        on_lane_channel: impl FnOnce(&Arc<LaneChannel>),
     ) -> Result<()> {
         let ((exchange, key), size) = (target.exchange_and_key(), message.body().len());
         let name_target = |error: Error| match target {
-            Target::Queue(name) | Target::Through { stop: name, .. } | Target::Topic(name) => {
+            Target::Queue(name) | Target::Through { first_hop: name, .. } | Target::Topic(name) => {
                 error.with_context("queue", name)
             }
             Target::Exchange { .. } | Target::Listeners { .. } => error.with_context("exchange", exchange),
@@ -204,14 +204,14 @@ impl Publisher {
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
         // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
         let mandatory = matches!(lane.of_target(), Lane::Queue(_) | Lane::Exchange(_));
-        let Passage { lane, window, weight } =
-            self.lanes.lock().pass(lane, size, |helps| self.has_bulk(helps));
+        let Assignment { lane, window, weight } =
+            self.lanes.lock().assign(lane, size, |helps| self.has_bulk(helps));
         let headers = frame_size(&properties);
         let ready = || self.ready(&lane, headers, size);
         let outgoing = Outgoing { route, mandatory, properties, message: message.clone() };
-        let send = |outlet, place| async move {
-            on_outlet(&outlet);
-            let confirmation = Some(outgoing.send(outlet, place).boxed());
+        let send = |lane_channel, place| async move {
+            on_lane_channel(&lane_channel);
+            let confirmation = Some(outgoing.send(lane_channel, place).boxed());
             match (Sent { confirmation, given_up: &self.given_up }).confirmed().await {
                 Ok(Confirmation::Ack(Some(_))) => Err(Error::new(ErrorKind::Unroutable, "publish")),
                 // The outcome is unknown, because the other queues of the exchange may have the message.
@@ -257,12 +257,12 @@ impl Publisher {
     }
 
     fn leave_silent_host(&self, lane: &Lane) {
-        let outlet = self.pool.outlets().get(lane);
-        if let Some(outlet) = outlet
-            && outlet.is_open()
-            && !self.connection_of(lane).hosts_except(outlet.channel.host()).is_empty()
+        let lane_channel = self.pool.channels().get(lane);
+        if let Some(lane_channel) = lane_channel
+            && lane_channel.is_open()
+            && !self.connection_of(lane).hosts_except(lane_channel.channel.host()).is_empty()
         {
-            let host = outlet.channel.host();
+            let host = lane_channel.channel.host();
             tracing::warn!(
                 target: LOG, host = %Escaped(host),
                 "a broker node is not confirming published messages, and may be cut off from its cluster; \
@@ -276,11 +276,11 @@ impl Publisher {
     pub(in crate::drivers::rabbitmq) fn leave(&self, host: &Address, leaves: impl Fn(&Lane) -> bool) {
         self.connection.leave(host);
         self.bulk.leave(host);
-        self.pool.outlets().retain(|lane, outlet| {
-            let is_left = **outlet.channel.host() == *host && leaves(lane);
+        self.pool.channels().retain(|lane, lane_channel| {
+            let is_left = **lane_channel.channel.host() == *host && leaves(lane);
             if is_left {
                 // The first poll queues the frame. Its reply frees the places of the unconfirmed messages.
-                let _ = outlet.channel.close(200, "".into()).now_or_never();
+                let _ = lane_channel.channel.close(200, "".into()).now_or_never();
             }
             !is_left
         });
@@ -304,13 +304,13 @@ impl Publisher {
     }
 
     /// Waits until a message with headers and a body of these sizes can be sent. Returns its channel.
-    async fn ready(&self, lane: &Lane, headers: u64, size: usize) -> Result<Arc<Outlet>> {
+    async fn ready(&self, lane: &Lane, headers: u64, size: usize) -> Result<Arc<LaneChannel>> {
         let channel = if size >= LARGE {
             Box::pin(self.open_channel(lane, Purpose::OneCall)).await?
         } else {
-            let found = self.pool.outlets().enter(lane, Outlet::is_open);
+            let found = self.pool.channels().enter(lane, LaneChannel::is_open);
             match found {
-                Found::Ready(outlet) => outlet,
+                Found::Ready(lane_channel) => lane_channel,
                 Found::Pending(slot) => {
                     Box::pin(slot.get_or_open(|| self.open_channel(lane, Purpose::Lane))).await?
                 }
@@ -324,7 +324,7 @@ impl Publisher {
                      send smaller headers, or raise that setting"
                 )));
             }
-            // A blocked connection would send the message later, after the time limit.
+            // A blocked connection would send the message later, after the timeout.
             if !open.is_blocked() {
                 break;
             }
@@ -338,12 +338,12 @@ impl Publisher {
         self.connection.is_blocked() || self.bulk.is_blocked()
     }
 
-    async fn open_channel(&self, lane: &Lane, purpose: Purpose) -> Result<Arc<Outlet>> {
+    async fn open_channel(&self, lane: &Lane, purpose: Purpose) -> Result<Arc<LaneChannel>> {
         let channel = self.pool.channel(self.connection_of(lane), purpose).await?;
         if !channel.status().confirm() {
             let start = SystemClock.now();
             let selected = channel.confirm_select(ConfirmSelectOptions::default());
-            channel.answer("publish", selected).await?;
+            channel.call("publish", selected).await?;
             self.is_far.store(SystemClock.now() - start >= FAR, Ordering::Relaxed);
         }
         // An exchange that has only some of its bindings would confirm a message that other queues miss.
@@ -360,7 +360,7 @@ impl Publisher {
             Lane::Requests(_) => Some(Replies::listen(&channel).await?),
             _ => None,
         };
-        Ok(Arc::new(Outlet { channel, returns, replies }))
+        Ok(Arc::new(LaneChannel { channel, returns, replies }))
     }
 
     /// Opens and closes a channel on the connection for publishing, unless the broker has blocked that.
@@ -369,13 +369,13 @@ impl Publisher {
             return Err(alarm("check health"));
         }
         let channel = self.pool.channel(&self.connection, Purpose::OneCall).await?;
-        channel.answer("check health", channel.close(200, "".into())).await
+        channel.call("check health", channel.close(200, "".into())).await
     }
 
-    /// Waits up to [`CLOSE_LIMIT`] for publishes whose callers have given up, and disconnects.
+    /// Waits up to [`CLOSE_TIMEOUT`] for publishes whose callers have given up, and disconnects.
     pub(in crate::drivers::rabbitmq) async fn close(&self) {
         self.given_up.close();
-        let _ = within(&SystemClock, CLOSE_LIMIT, self.given_up.wait()).await;
+        let _ = within(&SystemClock, CLOSE_TIMEOUT, self.given_up.wait()).await;
         futures::join!(self.connection.close(), self.bulk.close(), self.pool.close());
     }
 }
@@ -412,12 +412,12 @@ pub(super) struct Outgoing {
 impl Outgoing {
     pub(in crate::drivers::rabbitmq) async fn send(
         self,
-        outlet: Arc<Outlet>,
+        lane_channel: Arc<LaneChannel>,
         _place: Arc<Place>,
     ) -> lapin::Result<Confirmation> {
-        let Some(returns) = &outlet.returns else { return self.send_on(&outlet.channel).await };
+        let Some(returns) = &lane_channel.returns else { return self.send_on(&lane_channel.channel).await };
         let (key, id, channel) =
-            (self.route[1].clone(), self.properties.message_id().clone(), outlet.channel.clone());
+            (self.route[1].clone(), self.properties.message_id().clone(), lane_channel.channel.clone());
         returns.confirm(key, id, async move { self.send_on(&channel).await }.boxed()).await
     }
 

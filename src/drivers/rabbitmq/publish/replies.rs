@@ -29,7 +29,7 @@ impl Replies {
         let options = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
         let consume =
             channel.basic_consume(DIRECT_REPLY_TO.into(), "".into(), options, FieldTable::default());
-        let consumer = channel.answer("request", consume).await?;
+        let consumer = channel.call("request", consume).await?;
         let calls = Calls::new();
         let listener = Listener(Arc::clone(&calls));
         Ok(Self { calls, task: AbortOnDropHandle::new(tokio::spawn(listener.run(consumer))) })

@@ -37,7 +37,7 @@ impl Returns {
             while let Poll::Ready(Some(publish)) = incoming.poll_recv(context) {
                 open.push(publish);
             }
-            answer(take_confirmed(&mut open, context), &mut returned);
+            send_outcomes(take_confirmed(&mut open, context), &mut returned);
             Poll::Pending
         });
         Self { publishes, _task: AbortOnDropHandle::new(tokio::spawn(run)) }
@@ -75,7 +75,7 @@ fn take_confirmed(open: &mut Vec<Publish>, context: &mut Context<'_>) -> Vec<(Pu
 }
 
 /// Replies to publishes. `returned` keeps the messages whose own confirmation is still to come.
-fn answer(mut confirmed: Vec<(Publish, Outcome)>, returned: &mut Vec<BasicReturnMessage>) {
+fn send_outcomes(mut confirmed: Vec<(Publish, Outcome)>, returned: &mut Vec<BasicReturnMessage>) {
     for (_, outcome) in &mut confirmed {
         if let Ok(Confirmation::Ack(message) | Confirmation::Nack(message)) = outcome {
             returned.extend(message.take());

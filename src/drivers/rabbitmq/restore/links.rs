@@ -6,7 +6,7 @@ use crate::broker::topology::Destination;
 impl Restorer {
     /// Notes that a source could not connect. The dialer misses an outage that begins while no connection is open.
     pub(crate) fn note_failed_connect(&self, queue: &str) {
-        self.state().doubt(queue);
+        self.state().mark_unverified(queue);
         self.has_work.notify_one();
     }
 

@@ -22,7 +22,7 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 const LOG: &str = "windlass::rabbitmq";
 
 /// The longest wait for another holder.
-const WAIT_LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pauses between two attempts.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(10)).with_max(Duration::from_millis(500));
@@ -94,7 +94,7 @@ pub(crate) async fn acquire(
             }
         }
         let now = SystemClock.now();
-        if *end.get_or_insert(after(now, WAIT_LIMIT)) <= now {
+        if *end.get_or_insert(after(now, WAIT_TIMEOUT)) <= now {
             return Err(still_locked(operation, queue, &lock));
         }
         (attempts, was_silent) = (attempts + 1, is_silent);
@@ -105,7 +105,7 @@ pub(crate) async fn acquire(
 
 fn still_locked(operation: &'static str, queue: &str, lock: &QueueSpec) -> Error {
     let text = format!(
-        "another process has been creating or deleting queue {queue:?} or its wait queues for {WAIT_LIMIT:?}; check the \
+        "another process has been creating or deleting queue {queue:?} or its wait queues for {WAIT_TIMEOUT:?}; check the \
          load of the broker, and the consumer of queue {:?}",
         lock.name
     );

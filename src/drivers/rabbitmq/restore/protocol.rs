@@ -5,7 +5,6 @@ use futures::future::BoxFuture;
 use super::object::Object;
 use crate::error::{Error, Result};
 
-
 pub(crate) trait Protocol: Send + Sync {
     /// Returns when the dialer has counted each lost connection that later requests depend on.
     fn reconnect(&self) -> BoxFuture<'_, Result<()>>;

@@ -80,21 +80,21 @@ impl Requests for &Server {
     fn restore<'a>(&'a mut self, _: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>> {
         Box::pin(async move {
             SystemClock.sleep(ROUND_TRIP).await;
-            let mut answers = Vec::new();
+            let mut replies = Vec::new();
             for object in objects {
                 SystemClock.sleep(WRITE).await;
-                if !matches!(answers.push_mut(self.declare(object)), Declared::Done) {
+                if !matches!(replies.push_mut(self.declare(object)), Declared::Done) {
                     break;
                 }
             }
-            Ok(answers)
+            Ok(replies)
         })
     }
 
     fn lacks_queues<'a>(&'a mut self, _: Via, names: &'a [String]) -> BoxFuture<'a, Result<Vec<bool>>> {
         let found = names.iter().take_while(|name| self.find(Node::Queue(name)).is_some()).count();
-        let answers = (0..names.len().min(found + 1)).map(|place| place == found).collect();
-        SystemClock.sleep(ROUND_TRIP).map(|()| Ok(answers)).boxed()
+        let replies = (0..names.len().min(found + 1)).map(|place| place == found).collect();
+        SystemClock.sleep(ROUND_TRIP).map(|()| Ok(replies)).boxed()
     }
 
     fn lacks_exchange<'a>(&'a mut self, _: Via, name: &'a str) -> BoxFuture<'a, Result<bool>> {

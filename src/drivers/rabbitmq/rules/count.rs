@@ -11,10 +11,10 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The time for which the broker waits for a queue.
-const BROKER_LIMIT: Duration = Duration::from_millis(250);
+const BROKER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The time for which a slow queue is asked again.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The broker's reply about a queue.
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -26,7 +26,7 @@ pub(crate) struct Depth {
 impl Depth {
     /// Returns true if the queue itself must have given this reply, which `took` so long.
     pub(crate) fn is_certain(self, took: Duration) -> bool {
-        self != Self::default() || took < BROKER_LIMIT
+        self != Self::default() || took < BROKER_TIMEOUT
     }
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn count_reliably(
     operation: &'static str,
     queue: &str,
 ) -> Result<Depth> {
-    let end = after(SystemClock.now(), ANSWER_LIMIT);
+    let end = after(SystemClock.now(), REPLY_TIMEOUT);
     while SystemClock.now() < end {
         let start = SystemClock.now();
         let count = counter.ask(queue).await?;
@@ -71,7 +71,7 @@ pub(crate) async fn count_reliably(
 /// Returns true if the network explains why a reply `took` so long. Measures three times, because its speed varies.
 async fn is_due_to_distance(counter: &mut impl Counter, took: Duration) -> Result<bool> {
     for _ in 0..3 {
-        if counter.round_trip().await? + BROKER_LIMIT / 2 < took {
+        if counter.round_trip().await? + BROKER_TIMEOUT / 2 < took {
             return Ok(false);
         }
     }

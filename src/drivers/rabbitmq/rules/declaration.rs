@@ -145,7 +145,7 @@ pub(crate) fn browsing_refused(queue: &str) -> Error {
 }
 
 /// Returns the error of a listing that has failed to replace a [spent](super::delivery_limit) letter with a copy.
-pub(crate) fn spent_letter_not_copied(queue: &str) -> Error {
+pub(crate) fn over_limit_letter_not_copied(queue: &str) -> Error {
     let text = "stopped at a dead letter that has exceeded a delivery limit and could not be replaced with a copy; \
         the broker drops each such letter that is read if this queue has the same limit; grant `write` on \
         `amq.default`, wait for the end of any alarm, and keep `delivery-limit` policies away from this queue";

@@ -36,7 +36,7 @@ fn names_stay_text_in_the_command() {
 }
 
 #[test]
-fn a_letter_stays_spent_after_a_later_death() {
+fn a_letter_stays_over_the_limit_after_a_later_death() {
     use super::{Death, ReadFrom, add_history};
     use crate::message::Headers;
 

@@ -9,7 +9,7 @@ use crate::message::amqp::Overtakers;
 /// A scan must not follow a busy publisher for ever. Beyond its count, it reads as many messages again, or this many.
 const FURTHER: usize = 1_000;
 
-pub(crate) struct Extent {
+pub(crate) struct ScanRange {
     counted: usize,
     read: usize,
     end: usize,
@@ -17,7 +17,7 @@ pub(crate) struct Extent {
     is_cut_short: bool,
 }
 
-impl Extent {
+impl ScanRange {
     pub(crate) fn new(counted: usize) -> Self {
         Self { counted, read: 0, end: counted, overtakers: Overtakers::default(), is_cut_short: false }
     }
@@ -56,7 +56,7 @@ impl Extent {
 
 #[cfg(test)]
 mod tests {
-    use super::Extent;
+    use super::ScanRange;
     use crate::drivers::rabbitmq::rules::properties::take_placement;
     use crate::message::amqp::Properties;
     use crate::message::{Headers, Message};
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn beyond_its_count_a_scan_shows_only_what_can_have_been_overtaken() {
-        let mut extent = Extent::new(2);
+        let mut extent = ScanRange::new(2);
         assert!(extent.admit(&message(Some(5))) && extent.admit(&message(Some(5))));
         assert_eq!(extent.left(), 0);
         extent.extend(3);
@@ -85,7 +85,7 @@ mod tests {
         headers.insert("windlass-copied-by", "a command");
         take_placement(&mut properties, &mut headers);
         assert_eq!(properties.priority, Some(5));
-        let mut extent = Extent::new(1);
+        let mut extent = ScanRange::new(1);
         assert!(extent.admit(&message(Some(5))));
         extent.extend(1);
         assert!(extent.admit(&Message::new("").with_metadata(properties)));
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_scan_ends_although_its_queue_keeps_growing_and_is_then_incomplete_only_with_priorities() {
         for (priority, is_cut_short) in [(None, false), (Some(0), false), (Some(5), true)] {
-            let mut extent = Extent::new(2);
+            let mut extent = ScanRange::new(2);
             while extent.left() > 0 {
                 extent.admit(&message(priority));
                 extent.extend(50);

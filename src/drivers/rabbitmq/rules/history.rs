@@ -6,7 +6,7 @@ use super::ReadFrom;
 use super::properties::{set_deadline, take_placement, withhold_expiration};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::is_dead_letter_queue;
-use crate::drivers::rabbitmq::delay::{destination_of, is_on_a_way, rest_of_delay, take_directions};
+use crate::drivers::rabbitmq::delay::{destination_of, is_path_exchange, rest_of_delay, take_path_headers};
 use crate::drivers::rabbitmq::facts::cause_of_death;
 use crate::message::amqp::Properties;
 use crate::message::{HeaderValue, Headers, Message, Route};
@@ -106,11 +106,12 @@ pub(crate) fn add_history(
     if deaths.first().is_some_and(|death| destination_of(&death.queue) == Some(from.queue)) {
         properties.for_copies.rest_of_delay = rest_of_delay(&headers, SystemClock.wall());
     }
-    let before_the_way = take_directions(&mut headers);
-    if before_the_way.is_some() && is_on_a_way(&properties.exchange) {
+    let exchange_before_path = take_path_headers(&mut headers);
+    if exchange_before_path.is_some() && is_path_exchange(&properties.exchange) {
         properties.exchange.clear();
     }
-    if let Some(route) = take_route(&mut headers, &properties, before_the_way.as_deref(), deaths, from) {
+    if let Some(route) = take_route(&mut headers, &properties, exchange_before_path.as_deref(), deaths, from)
+    {
         properties.exchange.clone_from(&route.exchange);
         properties.routing_key.clone_from(&route.key);
         message = message.with_route(route);
@@ -134,18 +135,18 @@ pub(crate) fn add_history(
 
 /// Removes the [`route_headers`], and returns the route by which a message has first reached the queue of its consumer.
 ///
-/// `before_the_way` is the exchange in the [directions](take_directions) of a message that has any.
+/// `exchange_before_path` is the exchange in the [directions](take_path_headers) of a message that has any.
 fn take_route(
     headers: &mut Headers,
     delivered: &Properties,
-    before_the_way: Option<&str>,
+    exchange_before_path: Option<&str>,
     deaths: &[Death],
     from: ReadFrom<'_>,
 ) -> Option<Route> {
     let stored_exchange = headers.remove(EXCHANGE);
     let stored_key = headers.remove(ROUTING_KEY);
-    // Like the default exchange, those of a way only stand for the stored route.
-    let is_own = |exchange: &str| before_the_way.is_some() && is_on_a_way(exchange);
+    // Like the default exchange, those of a delay path only stand for the stored route.
+    let is_own = |exchange: &str| exchange_before_path.is_some() && is_path_exchange(exchange);
     let (exchange, key) =
         match (first_arrival(deaths, &delivered.exchange, from), republished_route(headers, from)) {
             // The entry is that of a timer before the failure.
@@ -160,7 +161,7 @@ fn take_route(
     // An annotation cannot have an empty value, so an empty key can be missing.
     let key = stored_key.as_ref().and_then(HeaderValue::as_str).unwrap_or_default();
     let exchange = match stored_exchange.as_ref()?.as_str()? {
-        exchange if is_own(exchange) => before_the_way.filter(|exchange| !exchange.is_empty())?,
+        exchange if is_own(exchange) => exchange_before_path.filter(|exchange| !exchange.is_empty())?,
         exchange => exchange,
     };
     Some(Route::new(exchange, key))
@@ -226,7 +227,7 @@ mod tests {
     use super::{
         Death, Duration, Properties, ReadFrom, add_history, record_death, route_headers, take_route,
     };
-    use crate::drivers::rabbitmq::delay::{Group, Way};
+    use crate::drivers::rabbitmq::delay::{DelayPath, Group};
     use crate::message::{Headers, Message, Route};
     use crate::source::{Cause, DeadLetter};
 
@@ -273,12 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn the_exchanges_of_a_way_are_no_route() {
+    fn the_exchanges_of_a_delay_path_are_no_route() {
         let waited = death("a.wait.1s", "expired", "a.wait.in", 1);
         let expired = death("a", "expired", "a.wait.1s", 2);
         for original in [None, Some(Route::new("shop", "k"))] {
             let message = original.iter().cloned().fold(Message::new(""), Message::with_route);
-            let directed = Way::new("a", Duration::from_secs(1), Group::Usual).direct(&message);
+            let with_headers =
+                DelayPath::new("a", Duration::from_secs(1), Group::Usual).add_headers(&message);
             // A process of version 0.1.4 takes the exchange of the delivery for the route.
             let copied = message.clone().with_route(Route::new("a.wait.1s", "k"));
             for (queue, exchange, deaths, stored) in [
@@ -287,7 +289,7 @@ mod tests {
                 ("a.dlq", "dlx", vec![expired.clone(), waited.clone()], &message),
                 ("a", "", vec![], &copied),
             ] {
-                let mut headers = directed.headers().clone();
+                let mut headers = with_headers.headers().clone();
                 route_headers(stored, "").for_each(|(name, value)| drop(headers.insert(name, value)));
                 let delivered = Properties {
                     exchange: exchange.into(),

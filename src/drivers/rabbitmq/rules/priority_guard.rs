@@ -1,4 +1,4 @@
-//! Checks the priority of a message against its queue before it is published. A driver adds only the look at that queue.
+//! Checks the priority of a message against its queue before it is published. A driver adds only the check at that queue.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -19,36 +19,36 @@ use crate::message::{Message, is_reply_address};
 /// The time after which a queue is looked at again. Nothing tells a publisher that another program has replaced it.
 const TRUSTED_FOR: Duration = Duration::from_mins(1);
 
-/// That time for a queue that [is hidden](Sorting::is_hidden).
+/// That time for a queue that [is hidden](PriorityFacts::is_hidden).
 const HIDDEN_TRUSTED_FOR: Duration = Duration::from_hours(1);
 
 /// What a driver has found out about the order of a queue.
-pub(crate) trait Sorting: Send + Sync {
+pub(crate) trait PriorityFacts: Send + Sync {
     /// Returns `None` if the broker does not reveal them to this user.
     fn levels(&self) -> Option<Levels>;
 
     fn is_keyed(&self) -> bool;
 
-    /// Returns true if the broker refuses a part of each look, and logs that.
+    /// Returns true if the broker refuses a part of each check, and logs that.
     fn is_hidden(&self) -> bool;
 }
 
 /// Remembers the queues to which this process has published a priority.
 pub(crate) struct PriorityGuard<S> {
     dialer: Arc<Dialer>,
-    /// Lets concurrent messages share one look, and keep their order.
+    /// Lets concurrent messages share one check, and keep their order.
     gate: Gate,
-    looks: Mutex<HashMap<String, Arc<Look<S>>>>,
+    inspections: Mutex<HashMap<String, Arc<Inspection<S>>>>,
 }
 
-struct Look<S> {
+struct Inspection<S> {
     found: Arc<S>,
     ended_at: Instant,
     /// The number of connections that had been lost at its start. The broker may have been upgraded or wiped since.
     losses: u64,
 }
 
-impl<S: Sorting> Look<S> {
+impl<S: PriorityFacts> Inspection<S> {
     fn is_current(&self, losses: u64) -> bool {
         let time = if self.found.is_hidden() { HIDDEN_TRUSTED_FOR } else { TRUSTED_FOR };
         self.losses == losses && SystemClock.now() < after(self.ended_at, time)
@@ -67,26 +67,26 @@ pub(crate) fn needs_guard(queue: &str, message: &Message) -> bool {
         && !is_reply_address(queue)
 }
 
-impl<S: Sorting> PriorityGuard<S> {
+impl<S: PriorityFacts> PriorityGuard<S> {
     pub(crate) fn new(dialer: Arc<Dialer>) -> Self {
-        Self { dialer, gate: Gate::default(), looks: Mutex::default() }
+        Self { dialer, gate: Gate::default(), inspections: Mutex::default() }
     }
 
     /// Calls `send`, unless the queue would not honour the priority of the message.
     ///
-    /// `look` gets its last result for the queue. It is repeated during an outage, for up to `limit`.
+    /// `inspect` gets its last result for the queue. It is repeated during an outage, for up to `limit`.
     pub(crate) async fn publish<T, L: Future<Output = Result<S>>, F: Future<Output = Result<T>>>(
         &self,
         queue: &str,
         message: Message,
         limit: Duration,
-        look: impl Fn(Option<Arc<S>>) -> L,
+        inspect: impl Fn(Option<Arc<S>>) -> L,
         send: impl FnOnce(Message) -> F,
     ) -> Result<T> {
         let arrival = self.gate.arrive();
-        // An earlier look refuses nothing, because the user may just have repaired the queue.
+        // An earlier check refuses nothing, because the user may just have repaired the queue.
         let usable = || {
-            self.last_look(queue).filter(|last| {
+            self.last_inspection(queue).filter(|last| {
                 last.is_current(self.dialer.lost_connections())
                     && (arrival.time <= last.ended_at || last.check(queue, &message).is_ok())
             })
@@ -94,7 +94,7 @@ impl<S: Sorting> PriorityGuard<S> {
         let prepare = || async {
             match usable() {
                 Some(last) => Ok(last),
-                None => self.look_again(queue, &look).await,
+                None => self.refresh(queue, &inspect).await,
             }
         };
         let route = Route { line: queue, is_connected: &|| usable().is_some(), on_outage: OnOutage::Wait };
@@ -107,34 +107,34 @@ impl<S: Sorting> PriorityGuard<S> {
 
     /// Makes the next message look at a queue that this process has changed.
     pub(crate) fn forget(&self, queue: &str) {
-        self.looks.lock().remove(queue);
+        self.inspections.lock().remove(queue);
     }
 
-    fn last_look(&self, queue: &str) -> Option<Arc<Look<S>>> {
-        self.looks.lock().get(queue).cloned()
+    fn last_inspection(&self, queue: &str) -> Option<Arc<Inspection<S>>> {
+        self.inspections.lock().get(queue).cloned()
     }
 
-    async fn look_again<L: Future<Output = Result<S>>>(
+    async fn refresh<L: Future<Output = Result<S>>>(
         &self,
         queue: &str,
-        look: impl Fn(Option<Arc<S>>) -> L,
-    ) -> Result<Arc<Look<S>>> {
+        inspect: impl Fn(Option<Arc<S>>) -> L,
+    ) -> Result<Arc<Inspection<S>>> {
         let losses = self.dialer.lost_connections();
-        let previous = self.last_look(queue).map(|last| Arc::clone(&last.found));
-        let found = look(previous).await.map_err(|error| match error.kind() {
+        let previous = self.last_inspection(queue).map(|last| Arc::clone(&last.found));
+        let found = inspect(previous).await.map_err(|error| match error.kind() {
             // A connect does not find a virtual host.
             ErrorKind::NotFound if error.operation() != "connect" => {
                 Error::new(ErrorKind::Unroutable, "publish").with_context("queue", queue)
             }
             _ => error,
         })?;
-        let new = Arc::new(Look { found: Arc::new(found), ended_at: SystemClock.now(), losses });
-        let mut looks = self.looks.lock();
+        let new = Arc::new(Inspection { found: Arc::new(found), ended_at: SystemClock.now(), losses });
+        let mut inspections = self.inspections.lock();
         // A sweep before each growth costs no more than the growth.
-        if looks.len() == looks.capacity() {
-            looks.retain(|_, last| last.is_current(losses));
+        if inspections.len() == inspections.capacity() {
+            inspections.retain(|_, last| last.is_current(losses));
         }
-        looks.insert(queue.to_owned(), Arc::clone(&new));
+        inspections.insert(queue.to_owned(), Arc::clone(&new));
         Ok(new)
     }
 }

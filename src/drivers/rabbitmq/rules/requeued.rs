@@ -14,10 +14,10 @@ pub(crate) const REQUEUED_OUT_OF_ORDER: &str = "messages may be redelivered out 
      consumers less often";
 
 /// The longest wait for the messages of one step. Another consumer may have taken them.
-pub(crate) const STEP_LIMIT: Duration = Duration::from_secs(1);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time after which no further step starts.
-const TIME_LIMIT: Duration = Duration::from_secs(4);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Steps start small, because the last one also takes unread messages, which then join the requeued ones.
 const FIRST_STEP: usize = 32;
@@ -30,7 +30,7 @@ const MOST_STEPS: usize = 16;
 pub(crate) async fn take_requeued<F: Future<Output = Result<bool>>>(
     take: impl Fn(usize) -> F,
 ) -> Result<bool> {
-    let end = after(SystemClock.now(), TIME_LIMIT);
+    let end = after(SystemClock.now(), TOTAL_TIMEOUT);
     let mut step = FIRST_STEP;
     for _ in 0..MOST_STEPS {
         if !take(step).await? {

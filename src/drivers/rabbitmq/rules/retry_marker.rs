@@ -8,7 +8,7 @@ use crate::codec::queue::RETRY_MARKER;
 use crate::engine::RETRY_MARKER_EXPIRY;
 
 /// The most messages that a reader or a writer takes.
-pub(crate) const MOST_TEXTS: usize = 100;
+pub(crate) const MAX_MESSAGES: usize = 100;
 
 /// Returns `None` if the name is too long. The broker ends the connection if it has to cut an error within a character.
 pub(crate) fn name(queue: &str) -> Option<String> {

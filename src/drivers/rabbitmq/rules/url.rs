@@ -24,7 +24,7 @@ const IGNORED: [&str; 11] = [
 pub(crate) struct Parameters {
     /// Zero turns heartbeats off, if the broker allows it.
     pub(crate) heartbeat_seconds: Option<u16>,
-    /// The time limit for each host.
+    /// The timeout for each host.
     pub(crate) connect_timeout_ms: Option<u64>,
     #[cfg_attr(not(feature = "rabbitmq"), allow(dead_code))]
     pub(crate) channel_max: Option<u16>,

@@ -18,11 +18,11 @@ use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, missing_tar
 use crate::engine::{Check, Findings};
 use crate::error::{Chain, Error, ErrorKind, Result};
 
-/// The time limit for an inspection. The engine starts another fetch after 10 s.
-const INSPECTION_LIMIT: Duration = Duration::from_secs(9);
+/// The timeout for an inspection. The engine starts another fetch after 10 s.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The time for which a fault must last. It leaves room for the election of a leader.
-const PATIENCE: Duration = Duration::from_secs(3);
+const FAULT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 impl RabbitDriver {
     pub(super) async fn check(&self, Check { operation, is_first }: Check) -> Result<Findings> {
@@ -42,7 +42,7 @@ impl RabbitDriver {
                 checked => checked.map_err(|error| self.explain(error))?,
             }
         }
-        self.rebind_way().await;
+        self.rebind_delay_path().await;
         if self.failing.needs_renewal(SystemClock.now()) {
             Box::pin(self.failing.declare(&self.client, &self.queue)).await;
         }
@@ -99,7 +99,7 @@ impl RabbitDriver {
         if before.is_none() || self.find_fault(operation).await?.is_none() {
             return Ok(());
         }
-        SystemClock.sleep(PATIENCE).await;
+        SystemClock.sleep(FAULT_GRACE_PERIOD).await;
         match self.find_fault(operation).await?.filter(|_| progress() == before) {
             None => {}
             Some(Fault::Forgotten) => self.leave_replaced_queue(),
@@ -126,7 +126,7 @@ impl RabbitDriver {
             // messages, which counts towards their delivery limit.
             let may_start_again = count.messages > 0 || is_certain && open.acks.unsettled.is_empty();
             // A single active consumer may be waiting for its turn.
-            let may_be_inactive = !open.planner.tenure().can_requeue();
+            let may_be_inactive = !open.planner.mode().can_requeue();
             match count.has_consumers {
                 false if may_start_again => Some(Fault::Forgotten),
                 false => Some(Fault::Silent),
@@ -149,7 +149,7 @@ impl RabbitDriver {
     async fn inspect(&self, operation: &'static str) -> Result<bool> {
         let known = self.setup();
         let found = inspect_again(&self.client, operation, &self.queue, Some(&known.profile));
-        let found = within(&SystemClock, INSPECTION_LIMIT, found).await.unwrap_or_else(|| {
+        let found = within(&SystemClock, INSPECTION_TIMEOUT, found).await.unwrap_or_else(|| {
             let text = "the queue is not responding; check that its nodes are running";
             Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
         })?;

@@ -12,8 +12,8 @@ use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::count::{SETTLING_TIME, count_until};
 use crate::drivers::rabbitmq::connect::errors::classify;
-use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
-use crate::drivers::rabbitmq::consume::subscription::{Reading, Slot, Subscription};
+use crate::drivers::rabbitmq::consume::consumer_mode::ConsumerMode;
+use crate::drivers::rabbitmq::consume::subscription::{QueueRules, Slot, Subscription};
 use crate::drivers::rabbitmq::inspect::profile::Kind;
 use crate::drivers::rabbitmq::message::table;
 use crate::error::{Error, ErrorKind, Result};
@@ -21,19 +21,19 @@ use crate::message::Message;
 use crate::source::Destination;
 
 /// The time for which a queue can have messages, and not use the credit of its consumer.
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(5);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The room that a tag has before its number, in bytes.
 const LONGEST_START: usize = 244;
 
 impl RabbitDriver {
     /// Opens a channel without consumers.
-    pub(super) async fn open(&self, tenure: Tenure) -> Result<()> {
+    pub(super) async fn open(&self, mode: ConsumerMode) -> Result<()> {
         if let Access::Subscribed(topic) = &self.access {
             Box::pin(topic.prepare(&self.client)).await.map_err(|error| self.explain(error))?;
         }
         let setup = self.setup();
-        let reading = Reading {
+        let rules = QueueRules {
             safe_requeues: if self.counts_crashes() {
                 setup.profile.safe_requeues().min(Message::SUSPICIOUS)
             } else {
@@ -45,20 +45,15 @@ impl RabbitDriver {
             sees_arguments: setup.profile.declaration.is_some(),
             cancels_late_consumers: setup.profile.cancels_late_consumers(),
             keeps_log: setup.profile.keeps_log_behind_oldest(),
-            minds_late_returns: tenure == Tenure::Keyed && setup.profile.is_new_quorum_queue(),
+            checks_late_returns: mode == ConsumerMode::Keyed && setup.profile.is_new_quorum_queue(),
         };
         let channel = self.client.consuming().channel().await?;
-        self.stop_vigil();
+        self.stop_watchdog();
         self.state().needs_rebind = true;
         let mut slot = self.lock();
-        let planner = slot.next_planner(tenure);
-        *slot = Slot::Open(Box::new(Subscription::new(
-            channel,
-            self.queue.clone(),
-            reading,
-            planner,
-            &self.slot,
-        )));
+        let planner = slot.next_planner(mode);
+        *slot =
+            Slot::Open(Box::new(Subscription::new(channel, self.queue.clone(), rules, planner, &self.slot)));
         Ok(())
     }
 
@@ -71,11 +66,11 @@ impl RabbitDriver {
         self.cancel_except(Some(&tag), limit).await
     }
 
-    /// Stops the deliveries, except those to an anchor. Waits for the messages that are on their way.
+    /// Stops the deliveries, except those to an anchor. Waits for the messages that are in transit.
     pub(super) async fn unsubscribe(&self) -> Result<()> {
-        match self.on_open(|open| (open.planner.tenure(), open.is_anchored())) {
-            Ok((Tenure::Anchored, true)) | Err(_) => Ok(()),
-            Ok((Tenure::Anchored, false)) => {
+        match self.on_open(|open| (open.planner.mode(), open.is_anchored())) {
+            Ok((ConsumerMode::Anchored, true)) | Err(_) => Ok(()),
+            Ok((ConsumerMode::Anchored, false)) => {
                 let anchor = self.add_consumer(1, i32::MIN).await?;
                 self.cancel_except(Some(&anchor), 0).await
             }
@@ -94,8 +89,8 @@ impl RabbitDriver {
         let operation = if self.state().is_claiming { "claim" } else { "receive" };
         let start = SystemClock.now();
         let tag = self.next_tag();
-        let consumer = match self.own_queue(&channel, operation).await {
-            Ok(()) => channel.answer(operation, self.consume(&channel, tag, limit, arguments)).await,
+        let consumer = match self.ensure_ownership(&channel, operation).await {
+            Ok(()) => channel.call(operation, self.consume(&channel, tag, limit, arguments)).await,
             Err(error) => Err(error),
         };
         let consumer = consumer.map_err(|error| {
@@ -113,7 +108,7 @@ impl RabbitDriver {
         }
         let tag = consumer.tag();
         self.on_open(|open| open.add(consumer, priority, SystemClock.now() - start))?;
-        self.rebind_way().await;
+        self.rebind_delay_path().await;
         Ok(tag)
     }
 
@@ -148,7 +143,7 @@ impl RabbitDriver {
         channel.basic_consume((&*self.queue()).into(), tag, options, arguments).await
     }
 
-    /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are on their way.
+    /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are in transit.
     pub(super) async fn cancel_except(&self, stays: Option<&ShortString>, limit: usize) -> Result<()> {
         let has_withheld_acks = stays.is_none() && Box::pin(self.await_dead_letters_in_flight()).await?;
         let (tags, channel) = self.on_open(|open| {
@@ -162,7 +157,7 @@ impl RabbitDriver {
             self.wait_until(|open| open.consumers() <= usize::from(stays.is_some())).await;
             Ok(())
         };
-        channel.answer("release", cancelled).await?;
+        channel.call("release", cancelled).await?;
         self.on_open(|open| {
             open.planner.note_limit(limit);
             if has_withheld_acks {
@@ -171,13 +166,13 @@ impl RabbitDriver {
         })
     }
 
-    /// Withholds the acks of a dead-letter queue until no letter is on its way. Returns false for any other queue.
+    /// Withholds the acks of a dead-letter queue until no letter is in transit. Returns false for any other queue.
     ///
     /// The broker returns a delivery that crosses a cancel, and so drops a letter that has exceeded a delivery limit.
     async fn await_dead_letters_in_flight(&self) -> Result<bool> {
         let is_quorum = self.setup().profile.kind != Kind::Classic;
         let channel = self.on_open(|open| {
-            let is_needed = is_quorum && open.reading.has_dead_letters;
+            let is_needed = is_quorum && open.rules.has_dead_letters;
             open.acks.are_withheld |= is_needed;
             is_needed.then(|| open.channel.clone())
         })?;
@@ -186,17 +181,17 @@ impl RabbitDriver {
             biased;
             () = self.wait_until(|open| open.credit() == 0) => {}
             // The queue has sent all that it had before this reply.
-            _ = count_until(&channel, &self.queue, ARRIVAL_LIMIT, |found| found.message_count() == 0) => {}
+            _ = count_until(&channel, &self.queue, ARRIVAL_TIMEOUT, |found| found.message_count() == 0) => {}
         }
         Ok(true)
     }
 
     /// Closes the channel, and deletes an exclusive queue.
     pub(super) async fn end(&self) -> Result<()> {
-        self.stop_vigil();
+        self.stop_watchdog();
         let exclusive = !matches!(self.access, Access::Shared);
         if exclusive && self.lock().open().is_none() && self.client.consuming().current().is_some() {
-            let _ = self.occupy().await; // The queue outlives its channel, but not its connection.
+            let _ = self.create_and_consume().await; // The queue outlives its channel, but not its connection.
         }
         if self.setup().profile.kind != Kind::Classic {
             // A failure or a silent broker also shows when the channel closes.
@@ -204,7 +199,7 @@ impl RabbitDriver {
         } else if self
             .lock()
             .open()
-            .is_some_and(|open| !open.has_ended() && open.failures() >= Some(open.reading.safe_requeues))
+            .is_some_and(|open| !open.has_ended() && open.failures() >= Some(open.rules.safe_requeues))
         {
             let _ = within(&SystemClock, SETTLING_TIME * 2, self.requeue_suspects()).await;
         }
@@ -246,17 +241,17 @@ impl RabbitDriver {
 
     /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.
     async fn leave_quorum_queue(&self) -> Result<()> {
-        let (channel, tenure) = self.on_open(|open| {
+        let (channel, mode) = self.on_open(|open| {
             open.resume_acks();
-            (open.channel.clone(), open.planner.tenure())
+            (open.channel.clone(), open.planner.mode())
         })?;
         if !self.plan(|planner, situation| planner.leaves_by_closing(situation))? {
             self.cancel_except(None, 0).await?;
             let messages = self.on_open(|open| {
-                open.planner.decide(Tenure::Free);
+                open.planner.decide(ConsumerMode::Free);
                 open.pushed.len()
             })?;
-            if tenure == Tenure::Fixed && self.setup().profile.may_be_single() && messages > 0 {
+            if mode == ConsumerMode::Fixed && self.setup().profile.may_be_single() && messages > 0 {
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages,
                     "the next active consumer may receive messages out of order, because prefetched messages \
@@ -264,7 +259,7 @@ impl RabbitDriver {
                 );
             }
             self.requeue_pushed(0).await?;
-        } else if tenure == Tenure::Keyed {
+        } else if mode == ConsumerMode::Keyed {
             self.warn_about_hidden_limit();
         }
         let limit = self.on_open(|open| open.settling_time())?;

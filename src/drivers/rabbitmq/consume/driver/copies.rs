@@ -11,11 +11,11 @@ use crate::drivers::rabbitmq::connect::errors::{
     alarm, is_at_connection_limit, is_at_queue_limit, lacks_permission,
 };
 use crate::drivers::rabbitmq::consume::subscription::Token;
-use crate::drivers::rabbitmq::delay::{Group, Sender, Way, WayBuilder};
+use crate::drivers::rabbitmq::delay::{DelayPath, DelayPathBuilder, Group, Sender};
 use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::drivers::rabbitmq::restore::Via;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
-use crate::drivers::rabbitmq::wait_queues::{Journey, group_for};
+use crate::drivers::rabbitmq::wait_queues::{PathMessage, group_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
@@ -30,7 +30,7 @@ const ALARM_POLL: Duration = Duration::from_millis(250);
 pub(super) struct Copies {
     publishing_to_queues: Refusal,
     publishing_to_exchange: Refusal,
-    publishing_on_way: Refusal,
+    publishing_on_path: Refusal,
     creating_dead_letter_queue: Refusal,
     dead_letter_queue: LastSeen,
 }
@@ -71,7 +71,7 @@ impl RabbitDriver {
     pub(super) async fn return_copy(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
         self.with(token, |_| ())?;
         let queue = &*self.queue();
-        if delay.is_zero() && !Way::is_needed(queue, copy) {
+        if delay.is_zero() && !DelayPath::is_needed(queue, copy) {
             self.publish_copy(Target::Queue(queue), copy).await?;
             return self.ack_original(token);
         }
@@ -80,10 +80,10 @@ impl RabbitDriver {
             true => Group::Temporary(token.generation),
             false => group_for(copy, self.client.consuming().version()),
         };
-        let way = Way::new(queue, delay, group);
-        let journey = Journey::new(&way, copy);
-        let publish = || self.publish_copy(journey.target(), &journey.message);
-        self.client.ways().send(&way, Sender::Source, self.client.commands(queue), publish).await?;
+        let path = DelayPath::new(queue, delay, group);
+        let routed = PathMessage::new(&path, copy);
+        let publish = || self.publish_copy(routed.target(), &routed.message);
+        self.client.delay_paths().send(&path, Sender::Source, self.client.commands(queue), publish).await?;
         self.ack_original(token)
     }
 
@@ -98,16 +98,16 @@ impl RabbitDriver {
 
     /// Lets waiting messages reach a queue that may have been replaced. A user who may not bind it gets the error at the
     /// first retry.
-    pub(super) async fn rebind_way(&self) {
+    pub(super) async fn rebind_delay_path(&self) {
         if !std::mem::take(&mut self.state().needs_rebind) {
             return;
         }
         let commands = self.client.commands(&self.queue);
         let bound = match self.access {
-            Access::Claimed => Box::pin(WayBuilder::claim(&self.queue, commands)).await,
+            Access::Claimed => Box::pin(DelayPathBuilder::claim(&self.queue, commands)).await,
             // The tools read dead letters with few permissions.
             Access::Shared if self.options.dead_letters_of(&self.queue) != self.queue => {
-                Box::pin(WayBuilder::rebind(&self.queue, commands)).await
+                Box::pin(DelayPathBuilder::rebind(&self.queue, commands)).await
             }
             _ => Ok(()),
         };
@@ -120,9 +120,11 @@ impl RabbitDriver {
         }
     }
 
-    /// Deletes the exchange that [`rebind_way`](Self::rebind_way) has created for a claimed queue.
+    /// Deletes the exchange that [`rebind_delay_path`](Self::rebind_delay_path) has created for a claimed queue.
     pub(super) async fn release_claim(&self) {
-        if let Err(error) = WayBuilder::release_claim(&self.queue, self.client.commands(&self.queue)).await {
+        if let Err(error) =
+            DelayPathBuilder::release_claim(&self.queue, self.client.commands(&self.queue)).await
+        {
             tracing::debug!(
                 target: LOG, queue = self.queue, error = %Escaped(Chain(&error)),
                 "the exchange for delayed messages stays for the next owner"
@@ -162,7 +164,7 @@ impl RabbitDriver {
     pub(super) async fn publish_copy(&self, target: Target<'_>, copy: &Message) -> Result<()> {
         let refusal = match target {
             Target::Queue(_) => &self.copies.publishing_to_queues,
-            Target::Through { .. } => &self.copies.publishing_on_way,
+            Target::Through { .. } => &self.copies.publishing_on_path,
             _ => &self.copies.publishing_to_exchange,
         };
         // The broker reports an alarm only after a publish, whose confirmation comes when the alarm has ended.

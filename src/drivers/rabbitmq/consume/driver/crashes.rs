@@ -3,7 +3,7 @@
 //! A copy with a higher count replaces a redelivered message, and joins the end of the queue. From 10 crashes on, a requeue
 //! is a copy, too, so that only a crash or a lost channel sets the flag. A source that has lost a channel counts nothing.
 //!
-//! Each deploy sets the flag as well, and must not reorder the queue. So a first count needs the evidence of a [`Marker`].
+//! Each deploy sets the flag as well, and must not reorder the queue. So a first count needs the evidence of a [`CrashMarker`].
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,7 +23,7 @@ use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
-use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::ConsumerMode;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::inspect::profile::Kind;
 use crate::drivers::rabbitmq::message::{short, table, text};
@@ -47,7 +47,7 @@ const EXPIRY_MILLIS: i64 = 3_600_000;
 /// The time in which another source consumes a marker that it has just created, or deletes one that it has left.
 const HEAD_START: Duration = Duration::from_millis(200);
 
-/// The time limit for taking or leaving the marker. Messages wait meanwhile.
+/// The timeout for taking or leaving the marker. Messages wait meanwhile.
 pub(in crate::drivers::rabbitmq) const MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 const OPERATION: &str = "check for a crash";
@@ -56,11 +56,11 @@ const OPERATION: &str = "check for a crash";
 pub(super) struct CrashCounter {
     /// True once a consumer or a stream reads the source. Tools leave messages as they are.
     pub(super) is_wanted: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<CrashState>,
 }
 
 #[derive(Default)]
-struct State {
+struct CrashState {
     /// The generation of the first channel that has delivered a message.
     first_channel: Option<u64>,
     /// `None` until the marker is read.
@@ -72,7 +72,7 @@ struct State {
 
 /// The marker, and the redelivered messages for which a source keeps it.
 struct Marked {
-    marker: Marker,
+    marker: CrashMarker,
     tokens: Vec<Token>,
     needed_at: Instant,
 }
@@ -108,7 +108,7 @@ impl RabbitDriver {
     async fn replace_suspects(
         &self,
         fetched: Vec<(Message, Token)>,
-        state: &mut State,
+        state: &mut CrashState,
     ) -> Result<Vec<(Message, Token)>> {
         let has_uncounted = fetched
             .iter()
@@ -116,12 +116,11 @@ impl RabbitDriver {
         if has_uncounted && state.suspects_left.is_none() {
             self.take_marker(state).await;
         }
-        let (tenure, is_ordered) =
-            self.on_open(|open| (open.planner.tenure(), open.planner.keeps_order()))?;
+        let (mode, is_ordered) = self.on_open(|open| (open.planner.mode(), open.planner.keeps_order()))?;
         let count = fetched.len();
         let mut steps = Vec::with_capacity(count);
         for (mut message, token) in fetched {
-            let is_suspect = token.is_returned_by_other && state.suspects(&message, &token, tenure);
+            let is_suspect = token.is_returned_by_other && state.suspects(&message, &token, mode);
             steps.push(async move {
                 if is_suspect && !is_ordered && self.replace_suspect(&message, &token).await {
                     return None;
@@ -166,8 +165,8 @@ impl RabbitDriver {
         answered.inspect_err(|_| self.lock().close())
     }
 
-    async fn take_marker(&self, state: &mut State) {
-        match Marker::take(&self.client, &self.queue).await {
+    async fn take_marker(&self, state: &mut CrashState) {
+        match CrashMarker::take(&self.client, &self.queue).await {
             Ok(marker) => {
                 state.suspects_left = Some(if marker.was_abandoned { SUSPECTS_AFTER_CRASH } else { 0 });
                 state.marked = Some(Marked { marker, tokens: Vec::new(), needed_at: SystemClock.now() });
@@ -180,7 +179,7 @@ impl RabbitDriver {
     }
 
     fn warn_about_marker(&self, error: &Error) {
-        let marker = Marker::name(&self.queue);
+        let marker = CrashMarker::name(&self.queue);
         let harm = format!(
             "up to {SUSPECTS_WITHOUT_MARKER} redelivered messages may be delayed or reordered, because windlass \
              failed to set up {marker:?}, the queue that it uses for crash detection"
@@ -194,7 +193,7 @@ impl RabbitDriver {
         }
     }
 
-    async fn leave_unused_marker(&self, state: &mut State) {
+    async fn leave_unused_marker(&self, state: &mut CrashState) {
         let Some(marked) = &mut state.marked else { return };
         let now = SystemClock.now();
         if !marked.tokens.is_empty() {
@@ -213,7 +212,7 @@ impl RabbitDriver {
     }
 }
 
-impl State {
+impl CrashState {
     async fn leave_marker(&mut self) {
         if let Some(Marked { marker, .. }) = self.marked.take() {
             self.suspects_left = None;
@@ -222,7 +221,7 @@ impl State {
     }
 
     /// Notes a redelivered message. Returns true if a crash counts against it.
-    fn suspects(&mut self, message: &Message, token: &Token, tenure: Tenure) -> bool {
+    fn suspects(&mut self, message: &Message, token: &Token, mode: ConsumerMode) -> bool {
         let is_first = !std::mem::replace(&mut self.has_seen_return, true);
         if let Some(marked) = &mut self.marked {
             marked.tokens.push(Token { kept: None, ..token.clone() });
@@ -235,12 +234,12 @@ impl State {
             (0, _) => false,
             (..Message::SUSPICIOUS, _) => true,
             // An anchor holds a later message while a suspect runs alone.
-            _ => tenure == Tenure::Free || is_first,
+            _ => mode == ConsumerMode::Free || is_first,
         }
     }
 }
 
-pub(in crate::drivers::rabbitmq::consume) struct Marker {
+pub(in crate::drivers::rabbitmq::consume) struct CrashMarker {
     name: ShortString,
     channel: Channel,
     consumer: Consumer,
@@ -248,14 +247,14 @@ pub(in crate::drivers::rabbitmq::consume) struct Marker {
     pub(in crate::drivers::rabbitmq::consume) was_abandoned: bool,
 }
 
-impl Marker {
+impl CrashMarker {
     pub(in crate::drivers::rabbitmq) fn name(queue: &str) -> String {
         format!("{queue}{CRASH_MARKER}")
     }
 
     pub(in crate::drivers::rabbitmq) async fn take(client: &Client, queue: &str) -> Result<Self> {
         let name = short("the queue name", &Self::name(queue))?;
-        limited(async {
+        with_timeout(async {
             let was_abandoned = is_abandoned(client, name.as_str()).await?;
             let (channel, consumer) = match consume_marker(client, &name).await {
                 // Its last consumer has deleted it just now.
@@ -269,11 +268,11 @@ impl Marker {
 
     pub(in crate::drivers::rabbitmq) async fn leave(self) {
         let Self { name, channel, consumer, .. } = &self;
-        let left = limited(async {
-            channel.answer(OPERATION, channel.basic_cancel(consumer.tag(), Default::default())).await?;
+        let left = with_timeout(async {
+            channel.call(OPERATION, channel.basic_cancel(consumer.tag(), Default::default())).await?;
             let options =
                 QueueDeleteOptions { if_unused: true, if_empty: true, ..QueueDeleteOptions::default() };
-            channel.answer(OPERATION, channel.queue_delete(name.clone(), options)).await
+            channel.call(OPERATION, channel.queue_delete(name.clone(), options)).await
         });
         if let Err(error) = left.await {
             let queue = name.as_str();
@@ -282,7 +281,7 @@ impl Marker {
     }
 }
 
-impl Drop for Marker {
+impl Drop for CrashMarker {
     fn drop(&mut self) {
         // As for a subscription: lapin must not cancel the consumer after the channel has closed.
         let _ = self.channel.close(200, "".into()).now_or_never();
@@ -310,14 +309,14 @@ async fn consume_marker(client: &Client, name: &ShortString) -> Result<(Channel,
     let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     let arguments =
         table([("x-queue-type", text("classic")), ("x-expires", AMQPValue::LongLongInt(EXPIRY_MILLIS))]);
-    channel.answer(OPERATION, channel.queue_declare(name.clone(), options, arguments)).await?;
+    channel.call(OPERATION, channel.queue_declare(name.clone(), options, arguments)).await?;
     let consume_marker =
         channel.basic_consume(name.clone(), "".into(), BasicConsumeOptions::default(), FieldTable::default());
-    let consumer = channel.answer(OPERATION, consume_marker).await?;
+    let consumer = channel.call(OPERATION, consume_marker).await?;
     Ok((channel, consumer))
 }
 
-async fn limited<T>(commands: impl Future<Output = Result<T>>) -> Result<T> {
+async fn with_timeout<T>(commands: impl Future<Output = Result<T>>) -> Result<T> {
     within(&SystemClock, MARKER_TIMEOUT, commands)
         .await
         .unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, OPERATION)))

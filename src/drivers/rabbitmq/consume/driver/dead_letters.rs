@@ -25,7 +25,7 @@ use crate::source::{DeadLetter, SourceOptions};
 const RETURNED: &str = "windlass-dead-letter-returned";
 
 /// The time in which the first rejected message must reach the dead-letter queue.
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(3);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Client {
     /// Returns the way of the dead letters of `queue`. Their default queue is named after `stem`.
@@ -224,7 +224,7 @@ impl RabbitDriver {
         let channel = self.client.consuming().channel().await?;
         self.with(token, |open| open.reject(token.tag))?;
         let has_grown = |found: &lapin::Queue| u64::from(found.message_count()) > before.messages;
-        if count_until(&channel, queue, ARRIVAL_LIMIT, has_grown).await.is_some() {
+        if count_until(&channel, queue, ARRIVAL_TIMEOUT, has_grown).await.is_some() {
             return Ok(true);
         }
         tracing::error!(

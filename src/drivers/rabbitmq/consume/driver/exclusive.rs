@@ -11,7 +11,7 @@ use crate::drivers::rabbitmq::connect::channel::Channel;
 use crate::drivers::rabbitmq::connect::count::count;
 use crate::drivers::rabbitmq::connect::difference::{Current, Difference};
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
-use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::ConsumerMode;
 use crate::drivers::rabbitmq::message::write_table;
 use crate::drivers::rabbitmq::restore::{Object, Requests, Via};
 use crate::error::{Chain, Error, ErrorKind, Result};
@@ -88,13 +88,13 @@ impl Topic {
 
 impl RabbitDriver {
     /// Consumes an exclusive queue. The first call creates that of `claim` or `subscribe`.
-    pub(in crate::drivers::rabbitmq) async fn occupy(&self) -> Result<()> {
-        self.open(Tenure::Free).await?;
+    pub(in crate::drivers::rabbitmq) async fn create_and_consume(&self) -> Result<()> {
+        self.open(ConsumerMode::Free).await?;
         self.subscribe(1).await
     }
 
     /// Makes sure that an exclusive queue belongs to the connection of `channel`, before a consumer starts there.
-    pub(super) async fn own_queue(&self, channel: &Channel, operation: &'static str) -> Result<()> {
+    pub(super) async fn ensure_ownership(&self, channel: &Channel, operation: &'static str) -> Result<()> {
         let queue = self.queue();
         match &self.access {
             Access::Shared => Ok(()),
@@ -109,14 +109,14 @@ impl RabbitDriver {
                         Default::default(),
                         Default::default(),
                     );
-                    channel.answer(operation, bind).await?;
+                    channel.call(operation, bind).await?;
                 }
                 Ok(())
             }
             Access::Claimed | Access::Declared(_) => {
                 if !self.state().is_claiming {
                     // Fails if the queue is missing, so that the next attempt restores it with its bindings.
-                    channel.answer(operation, count(channel, &queue)).await?;
+                    channel.call(operation, count(channel, &queue)).await?;
                 }
                 self.declare_exclusive(channel, operation).await
             }
@@ -129,6 +129,6 @@ impl RabbitDriver {
             Access::Declared(spec) => spec.clone(),
             _ => QueueSpec::exclusive(self.queue()),
         });
-        channel.answer(operation, queue.declare_on(channel, write_table(queue.arguments())?)).await
+        channel.call(operation, queue.declare_on(channel, write_table(queue.arguments())?)).await
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Once, OnceLock};
 use super::RabbitDriver;
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::ConsumerMode;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::engine::Findings;
@@ -67,9 +67,9 @@ impl RabbitDriver {
         self.keys.are_expected && profile.obstacle_to_keys().is_none()
     }
 
-    /// Returns the tenure of a consumer that must stay active.
-    pub(super) fn fixed_tenure(&self) -> Tenure {
-        if self.is_keyed(&self.setup().profile) { Tenure::Keyed } else { Tenure::Fixed }
+    /// Returns the mode of a consumer that must stay active.
+    pub(super) fn fixed_mode(&self) -> ConsumerMode {
+        if self.is_keyed(&self.setup().profile) { ConsumerMode::Keyed } else { ConsumerMode::Fixed }
     }
 
     pub(super) fn retry_limits(&self, profile: &Profile) -> RetryLimits {

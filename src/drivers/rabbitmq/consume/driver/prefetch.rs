@@ -11,12 +11,12 @@ use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::connect::count::count;
-use crate::drivers::rabbitmq::consume::consumer_mode::{Tenure, successor_priority};
+use crate::drivers::rabbitmq::consume::consumer_mode::{ConsumerMode, successor_priority};
 use crate::drivers::rabbitmq::consume::planner::{Reason, Replacement, Step};
 use crate::drivers::rabbitmq::consume::requeues::Round;
 use crate::drivers::rabbitmq::consume::subscription::Subscription;
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
-use crate::drivers::rabbitmq::rules::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
+use crate::drivers::rabbitmq::rules::{REQUEUED_OUT_OF_ORDER, STEP_TIMEOUT, take_requeued};
 use crate::engine::{Action, Credit, Driver, SortedQueue};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
@@ -49,7 +49,7 @@ impl RabbitDriver {
         let mut slot = self.lock();
         let open = slot.open()?;
         // The commands for dead letters rely on the order of the broker.
-        let is_free = open.planner.tenure() == Tenure::Free && !open.reading.has_dead_letters;
+        let is_free = open.planner.mode() == ConsumerMode::Free && !open.rules.has_dead_letters;
         (is_free && !open.pushed.has_overflow()).then(|| SortedQueue { scale, pushed: open.pushed.len() })
     }
 
@@ -72,31 +72,33 @@ impl RabbitDriver {
     async fn start(&self, demand: Credit) -> Result<()> {
         self.client.restorer().prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
         self.inspect_if_outdated().await?;
-        let tenure = match Tenure::of(&self.setup().profile, demand.limits.ordered) {
-            Tenure::Fixed => self.fixed_tenure(),
+        let mode = match ConsumerMode::of(&self.setup().profile, demand.limits.ordered) {
+            ConsumerMode::Fixed => self.fixed_mode(),
             other => other,
         };
-        self.open(tenure).await?;
+        self.open(mode).await?;
         self.client.end_outage();
-        match tenure {
-            Tenure::Free | Tenure::Anchored => {}
-            Tenure::Fixed | Tenure::Keyed => self.subscribe(self.first_fixed_limit(demand)?).await?,
-            Tenure::AnchoredOrFixed => drop(self.add_consumer(1, 0).await?),
-            Tenure::FreeOrFixed => self.test_quorum_queue(demand).await?,
+        match mode {
+            ConsumerMode::Free | ConsumerMode::Anchored => {}
+            ConsumerMode::Fixed | ConsumerMode::Keyed => {
+                self.subscribe(self.first_fixed_limit(demand)?).await?
+            }
+            ConsumerMode::AnchoredOrFixed => drop(self.add_consumer(1, 0).await?),
+            ConsumerMode::FreeOrFixed => self.test_quorum_queue(demand).await?,
         }
-        self.start_vigil()
+        self.start_watchdog()
     }
 
     /// Fetches the first message without a consumer. A quorum queue with a single active consumer refuses that.
     async fn test_quorum_queue(&self, demand: Credit) -> Result<()> {
         let channel = self.on_open(|open| open.channel.clone())?;
         let got = channel.basic_get(self.queue.as_str().into(), BasicGetOptions::default());
-        match channel.answer("receive", got).await {
+        match channel.call("receive", got).await {
             Ok(got) => {
                 self.warn_about_shared_queue();
                 let setup = self.setup();
                 let must_return = self.on_open(|open| {
-                    open.planner.decide(Tenure::Free);
+                    open.planner.decide(ConsumerMode::Free);
                     open.planner.follow(demand.limits, &setup.profile);
                     got.into_iter().for_each(|got| open.accept(got.delivery, 0));
                     // Only a consumer can turn the timeout off. But a requeue can break an order: it puts the message behind
@@ -107,7 +109,7 @@ impl RabbitDriver {
             }
             Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {
                 self.keys.note_hidden_single_consumer(demand.limits.ordered);
-                self.open(self.fixed_tenure()).await?;
+                self.open(self.fixed_mode()).await?;
                 self.subscribe(self.first_fixed_limit(demand)?).await
             }
             Err(error) => Err(self.explain(error)),
@@ -123,13 +125,13 @@ impl RabbitDriver {
         within(&SystemClock, QUIET * 8, self.wait_until(|open| !open.pushed.is_empty())).await;
         match self.on_open(|open| (open.newest_has_delivered(), open.pushed.is_empty()))? {
             (true, _) => {
-                self.on_open(|open| open.planner.decide(Tenure::Anchored))?;
+                self.on_open(|open| open.planner.decide(ConsumerMode::Anchored))?;
                 self.unsubscribe().await?;
                 self.requeue_pushed(0).await // the first message may have been overtaken
             }
             (false, true) => self.cancel_except(first.as_ref(), 0).await,
             (false, false) => {
-                self.on_open(|open| open.planner.decide(Tenure::Fixed))?;
+                self.on_open(|open| open.planner.decide(ConsumerMode::Fixed))?;
                 let limit = self.first_fixed_limit(demand)?;
                 if !self.setup().profile.is_other_product {
                     return self.hand_over(limit).await;
@@ -143,7 +145,7 @@ impl RabbitDriver {
 
     async fn replace_consumer(&self, replacement: Replacement) -> Result<()> {
         let setup = self.setup();
-        self.use_up_credit(|open| open.planner.minds_crossing(&setup.profile)).await;
+        self.use_up_credit(|open| open.planner.must_avoid_crossing(&setup.profile)).await;
         self.unsubscribe().await?;
         self.requeue_pushed(if replacement.returns_surplus { 0 } else { usize::MAX }).await?;
         let limit =
@@ -182,7 +184,7 @@ impl RabbitDriver {
         Ok(())
     }
 
-    /// If it `is_needed`, withholds acks until no message is on its way. They resume when the consumer has ended.
+    /// If it `is_needed`, withholds acks until no message is in transit. They resume when the consumer has ended.
     pub(super) async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
         let end = after(SystemClock.now(), QUIET * 8);
         while let Some(credit @ 1..) = self.withhold_acks_if(&is_needed)
@@ -210,8 +212,8 @@ impl RabbitDriver {
         });
         self.requeue_beyond(keep).await?;
         let Some(channel) = anchored else { return Ok(()) };
-        // A later message can be on its way to the anchor. It has arrived after a reply of the queue and one of the channel.
-        channel.answer("release", count(&channel, &self.queue)).await?;
+        // A later message can be in transit to the anchor. It has arrived after a reply of the queue and one of the channel.
+        channel.call("release", count(&channel, &self.queue)).await?;
         self.on_open(|open| open.round_trip("release"))?.await?;
         self.requeue_beyond(0).await
     }
@@ -256,16 +258,16 @@ impl RabbitDriver {
     /// Takes up to `most` messages. Returns true if further requeued ones may follow.
     async fn take_step(&self, most: usize) -> Result<bool> {
         let ready = self.count_ready().await?;
-        // With no more credit than messages, none is on its way when the consumer ends.
+        // With no more credit than messages, none is in transit when the consumer ends.
         self.subscribe(ready.min(most)).await?;
-        within(&SystemClock, STEP_LIMIT, self.wait_until(|open| open.credit() == 0)).await;
+        within(&SystemClock, STEP_TIMEOUT, self.wait_until(|open| open.credit() == 0)).await;
         self.unsubscribe().await?;
         self.on_open(|open| open.planner.may_have_returns() && ready > most)
     }
 
     async fn count_ready(&self) -> Result<usize> {
         let channel = self.on_open(|open| open.channel.clone())?;
-        Ok(channel.answer("release", count(&channel, &self.queue())).await?.message_count() as usize)
+        Ok(channel.call("release", count(&channel, &self.queue())).await?.message_count() as usize)
     }
 }
 
@@ -275,6 +277,6 @@ impl RabbitDriver {
 fn is_among_requeued(open: &Subscription) -> bool {
     open.planner.may_have_returns()
         && !open.acks.unsettled.is_empty()
-        && !open.reading.has_dead_letters
+        && !open.rules.has_dead_letters
         && open.failures() < Some(Message::SUSPICIOUS)
 }

@@ -104,13 +104,13 @@ impl RabbitDriver {
 
     async fn requeue(&self, token: &Token) -> Result<()> {
         if let Some(message) = &token.kept {
-            let (reading, tenure) = self.with(token, |open| (open.reading, open.planner.tenure()))?;
-            if tenure.is_fixed() {
+            let (rules, mode) = self.with(token, |open| (open.rules, open.planner.mode()))?;
+            if mode.is_fixed() {
                 return self.with(token, |open| open.restore(message, token));
             }
             // A copy would erase the sign of a crash that is not counted yet.
             let keeps_flag = token.is_returned_by_other && self.counts_crashes();
-            if is_requeued_as_copy(message, reading.safe_requeues) && !keeps_flag {
+            if is_requeued_as_copy(message, rules.safe_requeues) && !keeps_flag {
                 let copy = counted_for(message, &self.queue).with_id_origin();
                 match self.return_copy(token, &copy, Duration::ZERO).await {
                     Ok(()) => return Ok(()),

@@ -13,13 +13,11 @@ use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::connect::probes::{Answer, Probe};
+use crate::drivers::rabbitmq::connect::probes::{Probe, ProbeResult};
 use crate::drivers::rabbitmq::consume::subscription::{Slot, Subscription};
 use crate::drivers::rabbitmq::inspect::profile::Kind;
 use crate::error::{Escaped, Result};
 use crate::network::url::Address;
-
-
 
 /// The time without a delivery after which the queue is probed.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -28,13 +26,13 @@ const TICK: Duration = Duration::from_secs(1);
 
 impl RabbitDriver {
     /// Begins to probe the queue, if the source can move to another node.
-    pub(super) fn start_vigil(&self) -> Result<()> {
-        let (host, tenure) = self.on_open(|open| (Arc::clone(open.channel.host()), open.planner.tenure()))?;
+    pub(super) fn start_watchdog(&self) -> Result<()> {
+        let (host, mode) = self.on_open(|open| (Arc::clone(open.channel.host()), open.planner.mode()))?;
         let (setup, other_hosts) = (self.setup(), self.client.consuming().hosts_except(&host));
         // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
-        let may_be_single = tenure.is_fixed() && setup.profile.may_be_single();
+        let may_be_single = mode.is_fixed() && setup.profile.may_be_single();
         if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
-            let vigil = Vigil {
+            let watchdog = Watchdog {
                 client: Arc::clone(&self.client),
                 queue: self.queue.clone(),
                 host,
@@ -42,18 +40,18 @@ impl RabbitDriver {
                 slot: Arc::downgrade(&self.slot),
                 changing: Arc::clone(&self.changing),
             };
-            let task = AbortOnDropHandle::new(tokio::spawn(vigil.keep()));
-            self.state().vigil = Some(task);
+            let task = AbortOnDropHandle::new(tokio::spawn(watchdog.run()));
+            self.state().watchdog = Some(task);
         }
         Ok(())
     }
 
-    pub(super) fn stop_vigil(&self) {
-        self.state().vigil = None;
+    pub(super) fn stop_watchdog(&self) {
+        self.state().watchdog = None;
     }
 }
 
-struct Vigil {
+struct Watchdog {
     client: Arc<Client>,
     queue: String,
     /// The node of the source.
@@ -64,19 +62,21 @@ struct Vigil {
     changing: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Vigil {
+impl Watchdog {
     /// Marks the subscription while its queue does not answer. Closes it if the queue answers on another node.
-    async fn keep(self) {
+    async fn run(self) {
         let (mut own, mut is_silent) = (self.probe(&self.host), false);
         loop {
             // A source may stop its consumer after an error, so only an answer ends the silence.
             let before = if is_silent { self.waiting() } else { self.until_idle().await };
             is_silent = false;
-            if self.keeping_order(own.ask()).await == Answer::Silent {
+            if self.keeping_order(own.ask()).await == ProbeResult::Silent {
                 let others = self.other_hosts.iter().map(async |host| self.probe(host).ask().await);
-                let works_elsewhere = self.keeping_order(join_all(others)).await.contains(&Answer::Works);
+                let works_elsewhere =
+                    self.keeping_order(join_all(others)).await.contains(&ProbeResult::Works);
                 // An election may have ended meanwhile.
-                is_silent = self.keeping_order(own.ask()).await != Answer::Works && self.waiting() == before;
+                is_silent =
+                    self.keeping_order(own.ask()).await != ProbeResult::Works && self.waiting() == before;
                 if is_silent && works_elsewhere {
                     return self.leave();
                 }
@@ -98,9 +98,9 @@ impl Vigil {
         }
         let _guard = self.changing.lock().await;
         self.with(|open| open.acks.are_withheld = true);
-        let answers = probes.await;
+        let results = probes.await;
         self.with(Subscription::resume_acks);
-        answers
+        results
     }
 
     fn probe(&self, host: &Address) -> Probe<'_> {

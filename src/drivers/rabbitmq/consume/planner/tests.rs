@@ -1,9 +1,9 @@
 use std::time::{Duration, Instant};
 
-use super::{LONGEST_SURPLUS, PAUSE, Planner, Reason, SHORTAGE, Situation, Step};
+use super::{PAUSE, Planner, Reason, SHORTAGE, SURPLUS_TIMEOUT, Situation, Step};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq::consume::acks::Acks;
-use crate::drivers::rabbitmq::consume::consumer_mode::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::ConsumerMode;
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 use crate::drivers::rabbitmq::rules::declaration::{Declaration, Version};
 use crate::engine::Credit;
@@ -35,7 +35,7 @@ fn profile(kind: Kind, version: Version, is_single: bool) -> Profile {
 impl Channel {
     fn new(profile: Profile, limits: Prefetch) -> Self {
         let now = SystemClock.now();
-        let planner = Planner::new(Tenure::of(&profile, limits.ordered), None, now);
+        let planner = Planner::new(ConsumerMode::of(&profile, limits.ordered), None, now);
         Self { planner, profile, limits, acks: Acks::default(), last_tag: 0, failures: None, now }
     }
 
@@ -82,7 +82,7 @@ impl Channel {
 
     /// Takes all steps for a demand, and returns the highest possible number of unsettled messages.
     fn want(&mut self, count: usize) -> usize {
-        if self.planner.tenure().is_fixed() && !self.planner.is_consuming() {
+        if self.planner.mode().is_fixed() && !self.planner.is_consuming() {
             let demand = Credit::new(count, self.limits);
             let limit = self.ask(|planner, situation| planner.first_fixed_limit(demand, situation));
             self.subscribe(limit);
@@ -129,7 +129,7 @@ impl Channel {
     /// Returns the next channel, after the broker has ended this one.
     fn time_out(self) -> Self {
         let timeout = self.planner.last_timeout(true, &self.acks);
-        let planner = Planner::new(self.planner.tenure(), timeout, self.now);
+        let planner = Planner::new(self.planner.mode(), timeout, self.now);
         Self { planner, acks: Acks::default(), last_tag: 0, failures: None, ..self }
     }
 }
@@ -147,7 +147,7 @@ fn a_slow_source_returns_its_surplus_unless_it_keeps_an_order() {
     for (mut channel, returns_surplus) in [(Channel::shared(), true), (Channel::shared().ordered(), false)] {
         channel.want(10);
         assert_eq!(channel.step(9), Step::Stay);
-        channel.now += LONGEST_SURPLUS;
+        channel.now += SURPLUS_TIMEOUT;
         assert!(matches!(channel.step(9), Step::Replace(found) if found.returns_surplus == returns_surplus));
     }
 }
@@ -300,7 +300,7 @@ fn only_a_fixed_consumer_leaves_by_closing_and_only_while_the_delivery_limit_all
 
 fn keyed(version: Version, max_prefetch: Option<usize>) -> Channel {
     let mut channel = Channel::single(Kind::Quorum, version);
-    channel.planner.decide(Tenure::Keyed);
+    channel.planner.decide(ConsumerMode::Keyed);
     channel.limits.of_single_consumer = max_prefetch;
     channel
 }
@@ -331,6 +331,6 @@ fn no_ordered_message_may_cross_a_cancel_where_the_queue_can_shuffle_it() {
         let mut channel = Channel::new(limited, Prefetch::default()).ordered();
         channel.step(100);
         channel.planner.note_delivery(1, false);
-        assert_eq!(channel.planner.minds_crossing(&channel.profile), expected, "{version:?}");
+        assert_eq!(channel.planner.must_avoid_crossing(&channel.profile), expected, "{version:?}");
     }
 }
