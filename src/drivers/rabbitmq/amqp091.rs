@@ -17,10 +17,10 @@ use std::future::ready;
 use std::sync::Arc;
 
 use super::backend::broker;
+use super::client::Client;
+use super::connect::login::GetConfig;
+use super::wait_queues::finish_wait_queues;
 use crate::broker::Broker;
-use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::connect::login::GetConfig;
-use crate::drivers::rabbitmq::wait_queues::finish_wait_queues;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
 use crate::precompiled::Precompiled;

@@ -1,4 +1,5 @@
-//! The methods of a broker.
+//! Implements [`Backend`] and [`Tools`] over AMQP 0-9-1. Each method validates its names, and passes the call to the
+//! [`Client`], or creates a [`RabbitDriver`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use super::inspect::checks::{declaration_of, inspect};
 use super::inspect::profile::Profile;
 use super::publish::publisher::Target;
 use super::rules::declaration::Declaration;
+use super::rules::declaration::purpose_of;
 use super::rules::refuse_reserved_name;
 use super::wait_queues::run_now;
 use crate::broker::backend::refusals::unsupported;
@@ -27,7 +29,6 @@ use crate::broker::topology::{DECLARE, ExchangeSpec, QueueSpec, Topology, subscr
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::missing_exchange;
-use crate::drivers::rabbitmq::rules::declaration::purpose_of;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
@@ -403,6 +404,7 @@ impl Tools for RabbitBackend {
     }
 }
 
+/// Refuses the name of a queue or an exchange that is empty or too long.
 fn check(operation: &'static str, name: &str) -> Result<()> {
     let longest = if name.is_ascii() { LONGEST_NAME } else { LONGEST_UNICODE };
     if (1..=longest).contains(&name.len()) {

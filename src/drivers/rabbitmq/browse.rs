@@ -1,4 +1,8 @@
-//! Reads the messages of a queue, and returns them before a delivery limit can delete them.
+//! Lists the messages of a queue without consuming them, over AMQP 0-9-1.
+//!
+//! AMQP cannot peek, so a scan takes the messages, and requeues them all at its end. A requeue can count towards the
+//! delivery limit of a quorum queue. So a message that is near that limit, or a dead letter that is over it, is
+//! replaced with a copy at the end of the queue. The copy has the scan's [`Mark`], so that it is not listed twice.
 
 use std::time::Duration;
 
@@ -8,18 +12,18 @@ use lapin::Consumer;
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicNackOptions};
 
+use super::LOG;
+use super::client::Client;
+use super::connect::channel::Channel;
+use super::connect::count::{SETTLING_TIME, count, count_until};
+use super::connect::errors::{classify, lacks_permission};
 use super::inspect::checks::inspect;
 use super::inspect::profile::{Kind, is_requeued_as_copy};
+use super::message::received;
+use super::rules::declaration::{browsing_refused, over_limit_letter_not_copied};
+use super::rules::{ReadFrom, ScanRange, counted_for};
 use crate::broker::backend::Visitor;
 use crate::clock::{SystemClock, within};
-use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::rabbitmq::connect::count::{SETTLING_TIME, count, count_until};
-use crate::drivers::rabbitmq::connect::errors::{classify, lacks_permission};
-use crate::drivers::rabbitmq::message::received;
-use crate::drivers::rabbitmq::rules::declaration::{browsing_refused, over_limit_letter_not_copied};
-use crate::drivers::rabbitmq::rules::{ReadFrom, ScanRange, counted_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::message::amqp::Mark;
@@ -150,6 +154,7 @@ fn warn_of_failed_copy(queue: &str, error: &Error) {
     );
 }
 
+/// The channel that holds the messages of one scan.
 struct Reader<'a> {
     client: &'a Client,
     channel: Channel,

@@ -1,4 +1,8 @@
-//! The connections of a broker, and the commands that look at a queue.
+//! The state that all sources and calls of one `Broker` share over AMQP 0-9-1: connections, caches and background
+//! tasks.
+//!
+//! It also has the simplest commands, such as looking up a queue. `inspect`, `declare`, `wait_queues` and `consume` add
+//! further methods to [`Client`], which use only its accessors.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,8 +40,9 @@ use crate::message::Message;
 /// The timeout for one command, including the time to connect.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The parts that all sources of a broker share.
+/// Shared through an `Arc` by the backend and by each source, so a source can outlive its `Broker`.
 pub(super) struct Client {
+    /// The connection for consumers and for short commands. It owns the exclusive queues.
     consuming: Arc<Connection>,
     probes: Probes,
     publisher: Publisher,
@@ -47,7 +52,8 @@ pub(super) struct Client {
     /// The existing queues with other settings that `create_queue` has accepted. The broker logs each step of an
     /// inspection, so their sources start from these results.
     accepted: Mutex<HashMap<String, Profile>>,
-    /// The last queue that was inspected, unless it has the settings of windlass.
+    /// The last queue that was inspected, unless it has the settings of windlass. The next inspection guesses these
+    /// first.
     last_foreign: Mutex<Option<Declaration>>,
     risks: RiskLog,
     /// True from the warning of one source about an outage, until any source has a channel again.
@@ -188,7 +194,7 @@ impl Client {
             .map_err(|error| self.name_queue(error, operation, queue))
     }
 
-    /// Fails if the queue is missing. The numbers of a slow queue are zero.
+    /// Declares a queue passively. Fails if it is missing. The numbers of a slow queue are zero.
     pub(super) async fn look_up(&self, operation: &'static str, queue: &str) -> Result<Queue> {
         let found = self.on_channel(operation, async |channel: &Channel| count(channel, queue).await).await;
         found.map_err(|error| self.name_queue(error, operation, queue))

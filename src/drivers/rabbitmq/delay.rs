@@ -1,4 +1,7 @@
-//! The way on which a message returns to its queue, at once or after a delay, with its routing key and its priority.
+//! The wait queues through which a retry or a delayed message returns to its queue, with its routing key and its
+//! priority.
+//!
+//! A [`DelayPath`] is the chain of wait queues for one delay, and [`builder`] declares it. This one delays by 33 s:
 //!
 //! ```text
 //! q.wait.v2.in ──▶ [q.wait.v2.32s] ──▶ q.wait.v2.32s ──▶ [q.wait.v2.1s] ──▶ q.wait.v2.1s
@@ -8,9 +11,9 @@
 //!
 //! A message expires only at the head of its queue, so each wait queue has one delay, and a message passes those that add
 //! up to its own. Each of them dead-letters to an exchange of the same name, which finds the next one in the headers. No
-//! step looks at the routing key, or changes it.
+//! step reads the routing key, or changes it.
 //!
-//! The names of stored format 7 lack `v2`. Its exchanges are auto-delete, which is [not safe](parts), so they only drain.
+//! The names of stored format 7 lack `v2`. Its exchanges are auto-delete, which is [not safe](Part), so they only drain.
 
 mod builder;
 mod delays;
@@ -20,11 +23,11 @@ use std::time::{Duration, SystemTime};
 pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, DelayPathBuilder, Sender};
 use self::delays::Delay;
 use super::facts::LONGEST_NAME;
+use super::restore::Object;
 use crate::broker::topology::standard::{AT_LEAST_ONCE, DEAD_LETTER_EXCHANGE};
 use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::is_dead_letter_queue;
-use crate::drivers::rabbitmq::restore::Object;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::DeadLetter;
 
@@ -42,6 +45,7 @@ const SINCE: &str = "windlass-wait-since";
 /// A message that is this early counts as due, because its publisher has another clock.
 const CLOCK_SKEW: Duration = Duration::from_millis(100);
 
+/// The last parts of the names of the exchange before the wait queues, and of the one after them.
 const ENTRANCE: &str = "in";
 const BACK: &str = "back";
 
@@ -78,6 +82,38 @@ impl Group {
     }
 }
 
+/// The exchanges, queues and bindings of a path that are declared together.
+///
+/// Their settings are a stored format: the broker refuses a process that declares one with other arguments.
+///
+/// None of the exchanges is auto-delete. If one is deleted while it is being bound, RabbitMQ 4.3.6 to 4.3.8 store a
+/// record with which the virtual host cannot start: <https://github.com/rabbitmq/rabbitmq-server/issues/18393>.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Part {
+    /// The queue itself, which is only looked up.
+    Destination,
+    /// The exchange that leads to the queue itself, and its binding.
+    Back,
+    /// A wait queue, its binding to the entrance, and the exchange behind it.
+    Queue(Group, Delay),
+    /// The binding of a wait queue to the exchange behind the previous one.
+    Link { group: Group, from: Delay, to: Delay },
+}
+
+impl Part {
+    /// Returns the time after which the part is declared again.
+    fn trusted_for(self) -> Duration {
+        match self {
+            // Only a declaration postpones its expiry.
+            Self::Queue(Group::Temporary(_), _) => Duration::from_secs(1),
+            // A publish or a new link fails if the queue is missing, so this only bounds the memory.
+            Self::Queue(..) => Duration::from_secs(86_400),
+            // No publish shows that these are missing.
+            Self::Destination | Self::Back | Self::Link { .. } => Duration::from_secs(60),
+        }
+    }
+}
+
 /// The wait queues that a message passes, longest delay first, and the queue that it then joins.
 pub(crate) struct DelayPath<'a> {
     queue: &'a str,
@@ -97,7 +133,7 @@ impl<'a> DelayPath<'a> {
         Self { queue, group, delay, delays }
     }
 
-    /// Returns the way without a delay.
+    /// Returns the path without a delay, which only keeps the routing key.
     pub(crate) fn back_to(queue: &'a str) -> Self {
         Self::new(queue, Duration::ZERO, Group::Usual)
     }
@@ -113,7 +149,7 @@ impl<'a> DelayPath<'a> {
             && DelayPath::back_to(queue).back().len() <= LONGEST_NAME
     }
 
-    /// Returns the exchange to publish to, or `None` to publish straight to the [first stop](Self::first_hop).
+    /// Returns the exchange to publish to, or `None` to publish straight to the [first hop](Self::first_hop).
     pub(crate) fn exchange(&self) -> Option<String> {
         match self.delays.first() {
             _ if self.is_temporary() => None,
@@ -136,7 +172,7 @@ impl<'a> DelayPath<'a> {
         message.route().map_or(self.queue, |route| &route.key)
     }
 
-    /// Returns a message with the headers that lead it along the way.
+    /// Returns a message with the headers that route it along this path.
     pub(crate) fn add_headers(&self, message: &Message) -> Message {
         let mut headers = message.headers().clone();
         headers.insert(FROM, message.route().map_or("", |route| &route.exchange));
@@ -174,7 +210,7 @@ impl<'a> DelayPath<'a> {
     }
 
     /// Returns the objects of a part, in the order of their declaration.
-    pub(super) fn objects(&self, part: Part) -> Vec<Object> {
+    fn objects(&self, part: Part) -> Vec<Object> {
         match part {
             Part::Destination => Vec::new(),
             Part::Back => {
@@ -327,33 +363,6 @@ pub(super) fn destination_of(queue: &str) -> Option<&str> {
 fn split_name(name: &str) -> Option<(&str, &str)> {
     let (queue, rest) = name.rsplit_once(".wait.")?;
     Some((queue, rest.split_once('.').map_or(rest, |(_group, label)| label)))
-}
-
-/// The objects that are declared together.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Part {
-    /// The queue itself, which is only looked up.
-    Destination,
-    /// The exchange that leads to the queue itself, and its binding.
-    Back,
-    /// A wait queue, its binding to the entrance, and the exchange behind it.
-    Queue(Group, Delay),
-    /// The binding of a wait queue to the exchange behind the previous one.
-    Link { group: Group, from: Delay, to: Delay },
-}
-
-impl Part {
-    /// Returns the time after which the part is declared again.
-    fn trusted_for(self) -> Duration {
-        match self {
-            // Only a declaration postpones its expiry.
-            Self::Queue(Group::Temporary(_), _) => Duration::from_secs(1),
-            // A publish or a new link fails if the queue is missing, so this only bounds the memory.
-            Self::Queue(..) => Duration::from_secs(86_400),
-            // No publish shows that these are missing.
-            Self::Destination | Self::Back | Self::Link { .. } => Duration::from_secs(60),
-        }
-    }
 }
 
 /// Makes an exchange its own alternate one. One from a policy would take the messages for which a binding is missing, and

@@ -1,4 +1,5 @@
-//! Converts between messages and the properties and tables of AMQP.
+//! Converts between messages and lapin's deliveries, properties and tables. The meaning of windlass's own headers is in
+//! [`rules`](super::rules), which the AMQP 1.0 driver shares.
 
 use std::collections::BTreeMap;
 
@@ -133,6 +134,7 @@ pub(super) fn invalid(text: String) -> Error {
     Error::new(ErrorKind::Invalid, "publish").with_message(text)
 }
 
+/// Converts to an AMQP short string. `field` names the value in the error.
 pub(super) fn short(field: &str, text: &str) -> Result<ShortString> {
     ShortString::try_new(text)
         .map_err(|_| invalid(format!("{field} is {} bytes long; use at most 255", text.len())))

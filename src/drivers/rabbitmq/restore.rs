@@ -5,6 +5,9 @@
 //!
 //! Callers [catch up](Restorer::catch_up_on_queue) before they use a new channel or link, and wait only for the objects that
 //! are connected to their own. A [task](Restorer::run) restores the rest, and tries again what the broker has refused.
+//!
+//! The [`Record`] has what the program has declared. A lost connection copies that into the [`Backlog`], where an
+//! object is *due* until it has been tried once. The backlog is sent in [batches](Batch).
 
 mod backlog;
 #[cfg(feature = "amqp10")]
@@ -48,13 +51,15 @@ const PAUSES: Backoff =
 /// The most objects in a batch. A caller who arrives during a batch has to wait for its end.
 const BATCH_SIZE: usize = 128;
 
+/// Shared by all sources and publishers of one `Broker`. `catching_up` is taken before `in_flight`, and `state` is
+/// never held across an `await`.
 pub(crate) struct Restorer {
     protocol: Arc<dyn Protocol>,
     /// Counts the lost connections.
     dialer: Arc<Dialer>,
     log: Log,
     state: Mutex<State>,
-    /// Held by the caller who works off the due objects, so that they keep their order.
+    /// Held by the caller who sends the due objects, so that they keep their order.
     catching_up: tokio::sync::Mutex<()>,
     /// Wakes the other callers after each batch.
     has_progressed: Notify,
@@ -265,7 +270,7 @@ impl Restorer {
         if state.backlog.holds_up(scope) { state.next_batch() } else { None }
     }
 
-    /// Works off the backlog whenever there is one. Never returns.
+    /// Processes the backlog whenever there is one. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -324,6 +329,9 @@ impl Restorer {
     }
 
     /// Declares the first objects of a batch, and notes their results. Fails only if the broker is not reached.
+    ///
+    /// First finds out what the broker has lost, because a missing queue needs its lock, and a missing exchange its
+    /// bindings.
     async fn repeat(&self, requests: &mut dyn Requests, batch: Batch) -> Result<()> {
         let Batch { via, mut objects } = batch;
         let _guard = self.in_flight.read().await;
@@ -408,7 +416,7 @@ impl Restorer {
         Ok(())
     }
 
-    /// Returns the missing queues that the broker should have kept. Ends the batch before a queue without an answer.
+    /// Returns the missing queues that the broker should have kept. Ends the batch before a queue without a reply.
     async fn find_lost_queues(
         &self,
         requests: &mut dyn Requests,
@@ -500,6 +508,7 @@ impl Drop for Registration {
     }
 }
 
+/// What is declared, and what is left to restore. Its methods do no I/O. [`Restorer::state`] brings it up to date.
 #[derive(Default)]
 struct State {
     record: Record,
@@ -508,7 +517,7 @@ struct State {
     awaited: Vec<Weak<Scope>>,
     /// The number of open sources for each queue that has any.
     sources: HashMap<String, usize>,
-    /// The queues of `create_queue` and `bind` that nobody has looked for since a connection was lost.
+    /// The queues of `create_queue` and `bind` that nobody has checked since a connection was lost.
     unverified: BTreeSet<String>,
     /// The number of lost connections that the backlog accounts for.
     losses: u64,
@@ -533,6 +542,7 @@ impl State {
         }
     }
 
+    /// Makes an exchange or a queue due, with the exchanges and bindings that lead to it.
     fn restore(&mut self, destination: Destination) {
         self.backlog.add(self.record.for_destinations(vec![destination]));
     }
@@ -557,7 +567,8 @@ impl State {
         self.stop_using(|record| record.abandon(queue));
     }
 
-    /// Takes out of the backlog what `change` abandons. An object that was abandoned before is there because a caller needs it.
+    /// Takes out of the backlog what `change` abandons. An object that was abandoned before is there because a caller
+    /// needs it.
     fn stop_using(&mut self, change: impl FnOnce(&mut Record)) {
         let has_backlog = self.backlog.objects().next().is_some();
         let before =
@@ -587,7 +598,8 @@ impl State {
         if is_exclusive { Via::Consuming } else { Via::Separate }
     }
 
-    /// Fails a binding whose exclusive queue has failed, and returns true if so. The name may belong to another program by now.
+    /// Fails a binding whose exclusive queue has failed, and returns true if so. The name may belong to another program
+    /// by now.
     fn fail_if_blocked(&mut self, object: &Object, log: Log) -> bool {
         let queue = object.queue().filter(|queue| object.is_binding() && self.record.is_exclusive(queue));
         let Some(error) = queue.and_then(|queue| self.backlog.error_of(Node::Queue(queue))) else {

@@ -1,4 +1,7 @@
-//! Sends a message on its [delay path](DelayPath) to a queue, and finds the wait queues.
+//! Publishes through the wait queues over AMQP 0-9-1, and moves messages out of them early for the tools.
+//!
+//! [`delay`](super::delay) defines the queues and decides what to declare, for both protocols. This file gives it the
+//! I/O.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,21 +10,21 @@ use futures::future::{join_all, try_join_all};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicGetOptions};
 
+use super::client::Client;
+use super::connect::channel::Channel;
+use super::connect::errors::lacks_permission;
+use super::declare::declarer::Session;
 use super::delay::{Commands, DECLARE_WAIT_QUEUE, DelayPath, DelayPathBuilder, Group, Sender};
+use super::facts::priorities::Levels;
+use super::message::{received, short};
+use super::publish::publisher::Target;
+use super::restore::lock::{Attempt, Locking};
+use super::restore::{Object, Via};
+use super::rules::declaration::Version;
+use super::rules::rabbitmqctl::permission_refused;
+use super::rules::{ReadFrom, counted_for, published_priority};
 use crate::broker::backend::StorageKey;
 use crate::broker::topology::QueueSpec;
-use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::rabbitmq::connect::errors::lacks_permission;
-use crate::drivers::rabbitmq::declare::declarer::Session;
-use crate::drivers::rabbitmq::facts::priorities::Levels;
-use crate::drivers::rabbitmq::message::{received, short};
-use crate::drivers::rabbitmq::publish::publisher::Target;
-use crate::drivers::rabbitmq::restore::lock::{Attempt, Locking};
-use crate::drivers::rabbitmq::restore::{Object, Via};
-use crate::drivers::rabbitmq::rules::declaration::Version;
-use crate::drivers::rabbitmq::rules::rabbitmqctl::permission_refused;
-use crate::drivers::rabbitmq::rules::{ReadFrom, counted_for, published_priority};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 
@@ -41,7 +44,7 @@ pub(super) fn group_for(message: &Message, version: Option<Version>) -> Group {
     }
 }
 
-/// A message at the start of its delay path.
+/// A message with the headers and the target with which it enters its [`DelayPath`].
 pub(super) struct PathMessage<'a> {
     exchange: Option<String>,
     key: &'a str,
@@ -194,7 +197,8 @@ impl Commands for DelayPathCommands<'_> {
     }
 }
 
-/// Takes one message for each key, from the wait queue that it names. Returns the number of moved messages.
+/// Ends the delays of messages, by moving them to their queue. Takes one message for each key, from the wait queue that
+/// the key names. Returns the number of moved messages.
 pub(super) async fn run_now(client: &Client, queue: &str, keys: &[StorageKey]) -> Result<u64> {
     let channel = client.consuming().channel().await?;
     let mut moved = 0;

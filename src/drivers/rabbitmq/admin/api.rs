@@ -165,7 +165,7 @@ impl Api {
         }
     }
 
-    /// Maps an answer other than 2xx to an error, with the broker's reason.
+    /// Maps a response other than 2xx to an error, with the broker's reason.
     fn refusal(&self, status: StatusCode, response: &[u8]) -> Error {
         let response = serde_json::from_slice::<Value>(response).unwrap_or_default();
         let (kind, transient) = match status {

@@ -1,4 +1,7 @@
 //! Lists the queues of a virtual host, with the numbers that AMQP does not reveal.
+//!
+//! It requests the queues, their recent history and the policies from the management API. [`read_reports`] then turns
+//! that JSON into reports for the tools, without I/O.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -145,6 +148,7 @@ pub(super) fn read_reports(
     listed.collect()
 }
 
+/// A queue, as the management API describes it.
 struct Described<'a> {
     name: &'a str,
     json: &'a Value,

@@ -1,4 +1,5 @@
-//! Compares a deployment with the broker.
+//! Compares a [`Deployment`] with the broker, and lists the requests that would remove the differences. It only reads:
+//! [`Admin::apply`](super::Admin::apply) sends the requests.
 
 use std::fmt;
 
@@ -58,7 +59,7 @@ pub(crate) enum Scope {
     Missing,
 }
 
-/// A [`Plan`] that can be carried out.
+/// Collects the steps of a [`Plan`], each with its request.
 pub(super) struct Planner<'a> {
     pub(super) steps: Vec<Step>,
     pub(super) conflicts: Vec<String>,
@@ -253,7 +254,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Adds the steps for a queue, and for the way to its dead-letter queue.
+    /// Adds the steps for a queue, and for the route to its dead-letter queue.
     async fn queue_with_dead_letters(
         &mut self,
         deployment: &Deployment,

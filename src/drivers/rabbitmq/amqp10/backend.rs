@@ -1,4 +1,5 @@
-//! The methods of [`Broker`](crate::Broker).
+//! Implements [`Backend`] and [`Tools`] over AMQP 1.0. Each management call opens its own connection, and each source
+//! has one.
 
 use std::sync::Arc;
 
@@ -377,8 +378,9 @@ impl Tools for Amqp10Backend {
     }
 }
 
-/// A source whose prefetch is always [ordered](Prefetch::ordered). No other consumer could take the messages that it
-/// would return, and later ones would overtake them.
+/// Keeps the order of a queue with a single active consumer, by making the prefetch always
+/// [ordered](Prefetch::ordered). No other consumer could take the messages that the source would requeue, and later
+/// ones would overtake them.
 pub(super) struct InOrder<S>(S);
 
 impl<S: MessageSource> InOrder<S> {
@@ -426,7 +428,8 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
     }
 }
 
-/// The arguments of a queue. `None` if the user has no permission for it.
+/// The arguments of a queue, which tell the [`PriorityGuard`] how it treats priorities. `None` if the user has no
+/// permission for the queue.
 pub(super) struct Arguments(Option<Headers>);
 
 impl Arguments {

@@ -1,4 +1,6 @@
-//! Adds and removes the bindings of one queue.
+//! Adds and removes the bindings of one queue, through the management node.
+//!
+//! A claimed queue is exclusive to the connection of its source, so its requests are repeated on that connection.
 
 use std::sync::Arc;
 

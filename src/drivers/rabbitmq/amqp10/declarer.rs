@@ -100,7 +100,7 @@ fn refused(text: String) -> Error {
     Error::new(ErrorKind::Refused, OPERATION).with_message(text)
 }
 
-/// The management node gets one request at a time, so each call answers only for the first item of its list. The
+/// The management node gets one request at a time, so each call handles only the first item of its list. The
 /// [`Binder`] finds the connection of a claim, so no request needs its [`Via`].
 impl Requests for Session<'_> {
     fn restore<'a>(&'a mut self, _: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>> {

@@ -1,4 +1,7 @@
 //! Decodes the bytes of a message, and keeps those away from `serde_amqp` that it cannot read.
+//!
+//! It first walks the encoding itself. The high four bits of a type code give the width of the value, and `00 53 xx`
+//! starts a section. See part 1 (types) and part 3 (messaging) of the AMQP 1.0 specification.
 
 use std::borrow::Cow;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,4 +1,8 @@
-//! Fetches and settles the messages of one queue.
+//! Implements [`Driver`] for one queue over AMQP 1.0, on a [`Link`] that reconnects when it is needed.
+//!
+//! A quorum queue delays a retry itself, and usually moves a dead letter: the outcome `Modified` tells it to, and
+//! carries the changed headers as annotations. Otherwise, as for an exclusive queue, a copy is published, and the
+//! original is accepted only after its confirmation.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -590,13 +594,14 @@ fn annotations<'a>(
     annotations.collect()
 }
 
-/// Takes the messages that an earlier source has requeued, if those of this one would end up behind them.
+/// Prepares an ordered source for requeuing. It takes the messages that an earlier source has requeued, if those of
+/// this one would end up behind them.
 pub(super) async fn keep_order(
     Subscription { queue, checks, .. }: &Subscription,
     slot: &Slot,
     limits: Prefetch,
 ) -> Result<()> {
-    // A classic queue puts each message back in its place.
+    // A classic queue requeues each message to its original position.
     let is_quorum = checks.read(Declaration::is_quorum) == Some(true);
     if !is_quorum || !slot.lock().as_mut().is_some_and(Link::take_is_among_requeued) {
         return Ok(());
@@ -622,16 +627,22 @@ async fn take_step(queue: &str, slot: &Slot, most: usize) -> Result<bool> {
     slot.with(|link| Ok(link.take_is_among_requeued()))
 }
 
-/// Sets the retention of a message that has just arrived.
+/// Sets the time at which the TTL of its queue ends for a message that has just arrived. A retry stays in its queue, so
+/// that TTL keeps running.
 ///
-/// The broker does not tell when it has enqueued a message, so the TTL counts from the publisher's timestamp. If the message
-/// should have expired by that, the timestamp is from an earlier time, as after a redrive, and the end is unknown.
+/// The broker does not tell when it has enqueued a message, so the TTL counts from the publisher's timestamp. If the
+/// message should have expired by that, the timestamp is from an earlier time, as after a redrive, and the end is
+/// unknown.
 pub(super) fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now: SystemTime) -> Message {
     let message = message.with_retention(queue_ttl);
     if message.deleted_at().is_some_and(|time| time < now) { message.with_retention(None) } else { message }
 }
 
-/// Replaces the over-limit letters that have arrived. Passes one on if its copy fails.
+/// Replaces the [over-limit](super::link::is_over_limit) letters that have arrived with copies. Passes one on if its
+/// copy fails.
+///
+/// The link holds such letters back, so that no release and no caller can requeue one. The source gets their copies
+/// instead.
 pub(super) async fn replace_over_limit_letters(
     queue: &str,
     slot: &Slot,

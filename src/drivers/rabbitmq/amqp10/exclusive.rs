@@ -16,7 +16,7 @@ use super::wire::Session;
 use crate::broker::topology::{key_for_all_messages, subscriber_stem};
 use crate::error::Result;
 
-/// The use of an exclusive queue.
+/// The call that has created an exclusive queue.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Exclusive {
     Claim,
@@ -64,6 +64,8 @@ impl Claims {
 }
 
 /// The exchange of a subscriber, across its connections.
+///
+/// The subscriber's queue is bound so that it gets every message of the exchange, whatever its type.
 #[derive(Default)]
 pub(super) struct TopicExchange {
     /// True if it had another program's settings. Recreating it would make that program's next declaration fail.

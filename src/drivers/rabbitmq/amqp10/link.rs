@@ -1,4 +1,8 @@
-//! The state of a link from a queue: its credit, and its unsettled deliveries.
+//! A receiving link: its credit, its unsettled deliveries, and the [`Slot`] through which tasks share it.
+//!
+//! No task owns the socket. Whoever holds the slot's mutex reads the frames that have arrived, and the `queue_` methods
+//! only buffer frames until the next flush. Handle 0 is the link from the queue. Other handles are for management
+//! requests.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -45,7 +49,7 @@ const MAX_AHEAD: usize = 1_000;
 /// The credit is renewed when one in this many messages is missing. Used credit is idle until a round trip after that.
 const RENEWALS: usize = 8;
 
-/// After this time without a fetch, surplus messages are requeued.
+/// After this time without a fetch, the surplus is requeued: the arrived messages beyond those that the source wants.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// After this time without the reply to a heartbeat, the queue counts as unavailable.
@@ -63,7 +67,7 @@ const RESPONSE_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest consumer timeout that a link can ask for, in milliseconds: 49 days.
 const LONGEST_TIMEOUT: u32 = u32::MAX;
 
-/// The way in which a link reads its queue.
+/// The settings with which a link reads its queue.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LinkOptions {
     pub(super) has_dead_letters: bool,
@@ -88,12 +92,15 @@ impl Token {
 }
 
 /// Returns true for a dead letter that still has the count with which it has exceeded a delivery limit. That of a copy is 0.
+///
+/// The broker can drop such a letter when it is requeued, as `rules/delivery_limit.rs` explains.
 pub(super) fn is_over_limit(letter: &Message, token: &Token) -> bool {
     token.returned > Some(0) && has_exceeded_limit(letter)
 }
 
 /// A link from a queue, on its own connection.
 pub(super) struct Link {
+    /// Each [`Token`] has a weak reference to this, which ties it to this link.
     alive: Arc<()>,
     queue: String,
     session: Session,
@@ -102,7 +109,7 @@ pub(super) struct Link {
     arrived: Pushed<Token>,
     /// The numbers of the deliveries that were fetched and not settled.
     fetched: HashSet<u32>,
-    /// The [spent](super::driver) letters that have arrived. They count as fetched.
+    /// The [over-limit](is_over_limit) letters that have arrived, and wait for their copies. They count as fetched.
     over_limit: Vec<(Message, Token)>,
     /// True from the replacement of such a letter until the next window, which asks for its copy.
     has_replaced: bool,
@@ -475,7 +482,10 @@ impl Link {
     }
 }
 
-/// A link, until it ends.
+/// Shares a link between the calls of a source and its background task. Once empty, it stays so, and the source opens a
+/// new one.
+///
+/// The mutex is never held across an `await`.
 pub(super) struct Slot {
     link: Mutex<Option<Link>>,
     /// Wakes the background task.

@@ -1,4 +1,7 @@
 //! Describes, creates and deletes queues, creates exchanges, and finds out what the user may do.
+//!
+//! These are requests to RabbitMQ's management node, which takes HTTP-like methods and returns HTTP status codes inside
+//! AMQP messages. Permissions are tested by attaching a link.
 
 use std::time::Duration;
 
@@ -352,7 +355,7 @@ impl Counter for Management<'_> {
     }
 }
 
-/// A queue, as the broker describes it.
+/// A queue, as the broker describes it. It decides whether AMQP 1.0 can consume from the queue.
 pub(super) struct Description {
     pub(super) name: String,
     /// Zero if the queue is slow.

@@ -1,4 +1,7 @@
-//! Publishes messages, with one connection for each queue or exchange.
+//! Publishes messages over AMQP 1.0, with one connection for each queue or exchange.
+//!
+//! The [`Publisher`] finds the [`Destination`] of a message, and waits for room in its window. Its [`Sender`] passes
+//! the message to the connection's task, [`Transfers`], which writes the frames and returns each outcome to its caller.
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;

@@ -1,4 +1,6 @@
-//! Opens the link of a source, at first and after each lost connection.
+//! Opens the link of a source, at first and after each lost connection, and runs its background task.
+//!
+//! A [`Subscription`] lasts as long as the source, and a [`Receiver`] as long as one connection.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,6 +31,7 @@ use crate::source::{Prefetch, SourceOptions};
 /// The time between two attempts to bind a queue for its delayed messages.
 const REBIND_PAUSE: Duration = Duration::from_secs(60);
 
+/// What a source does with its queue.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Usage {
     Consume,

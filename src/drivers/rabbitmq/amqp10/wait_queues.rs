@@ -1,4 +1,8 @@
-//! Sends a message on its [delay path](DelayPath) to a queue, and finds the wait queues.
+//! Publishes through the wait queues over AMQP 1.0, and finds them. A quorum queue delays its own retries, so only the
+//! retries of exclusive queues and copies that must keep their routing key take a [`DelayPath`].
+//!
+//! [`delay`](crate::drivers::rabbitmq::delay) defines the queues and decides what to declare. This file gives it the
+//! I/O.
 
 use std::sync::Arc;
 

@@ -11,7 +11,8 @@ use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 
-/// A channel of lapin. Its errors lack the broker's reason, which [`Peer`] has kept from it.
+/// A lapin channel. The [`Peer`] hides the broker's `channel.close` reason from lapin, so lapin's errors lack it. Send
+/// commands through [`run`](Self::run) or [`call`](Self::call), which put the reason into the error.
 #[derive(Clone)]
 pub(in crate::drivers::rabbitmq) struct Channel {
     inner: lapin::Channel,

@@ -1,4 +1,7 @@
 //! Keeps a connection open, and opens its channels.
+//!
+//! A connection is *retired* when new channels must use another one, as after a changed password. Its open channels go
+//! on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -184,6 +187,7 @@ impl Connection {
     /// Returns the connection for new channels. Connects first if necessary.
     pub(in crate::drivers::rabbitmq) async fn open(&self) -> Result<Arc<Open>> {
         if let Some(open) = self.current()
+            // After a refused permission, changed settings may have a newer login.
             && after(open.opened_at, REPLY_TIMEOUT) <= SystemClock.now()
             && open.peer.take_forbidden()
             && settings(&self.config).await.is_ok_and(|config| config != open.config)

@@ -1,4 +1,6 @@
 //! Reads the message count and the consumer count of a queue, with a passive `queue.declare`.
+//!
+//! The broker does not reply to acks and nacks, so these counts are also the only sign that a queue has processed them.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! Reads the refusal of a declaration whose exchange or queue exists with other settings.
+//!
+//! AMQP cannot ask for these settings, so the text of this error is how `inspect` and `subscribe` learn them.
 
 use crate::error::{Chain, Error};
 use crate::message::HeaderValue;

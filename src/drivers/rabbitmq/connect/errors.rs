@@ -1,4 +1,6 @@
 //! Maps the errors of lapin to kinds.
+//!
+//! RabbitMQ uses few reply codes, so many causes can be told apart only by the text of its error.
 
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 

@@ -3,6 +3,9 @@
 //!
 //! lapin refuses headers and routing keys that are not UTF-8, and headers that are nested too deeply. It also refuses
 //! errors whose text RabbitMQ has cut in the middle of a character.
+//!
+//! A frame is a type (1 for a method, 2 for a content header), a channel, a length, the payload and an end byte. A
+//! method's payload starts with its class and its id, two bytes each. A repair never changes the length of a frame.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -131,7 +134,7 @@ fn size(kind: u8, value: &[u8]) -> Option<usize> {
 
 type Filter = Box<dyn Fn(&mut [u8]) -> bool + Send + Sync>;
 
-/// A stream that repairs frames as they are read.
+/// A stream that repairs frames as they are read. In `read`, `given <= whole <= filled` always holds.
 pub(in crate::drivers::rabbitmq) struct RepairingStream<S> {
     stream: S,
     read: Vec<u8>,
@@ -267,10 +270,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RepairingStream<S> {
     }
 }
 
-/// TCP or TLS, guarded.
+/// TCP or TLS, with repaired frames.
 type Stream = RepairingStream<Compat<Socket>>;
 
-/// Tokio with guarded streams. lapin accepts only streams of the type that its runtime declares.
+/// Tokio with repairing streams. lapin accepts only streams of the type that its runtime declares.
 ///
 /// [`Connection`](super::connection::Connection) opens streams, so lapin never calls `register` and `tcp_connect_addr`.
 #[derive(Clone, Debug)]

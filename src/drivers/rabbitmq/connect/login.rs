@@ -24,6 +24,7 @@ use crate::network::url::Address;
 /// A password above this size may not fit into the first frame, which has at least 4,096 bytes.
 const LONG_PASSWORD: usize = 3_500;
 
+/// Returns the current settings. It is called for each connect, so that a changed password takes effect.
 pub(in crate::drivers::rabbitmq) type GetConfig =
     Arc<dyn Fn() -> BoxFuture<'static, Result<Config>> + Send + Sync>;
 

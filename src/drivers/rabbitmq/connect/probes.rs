@@ -10,12 +10,12 @@ use futures::future::join_all;
 use lapin::options::{BasicGetOptions, BasicNackOptions};
 use parking_lot::Mutex;
 
+use super::channel::Channel;
+use super::connection::Connection;
 use super::count::count;
+use super::login::GetConfig;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::rabbitmq::connect::connection::Connection;
-use crate::drivers::rabbitmq::connect::login::GetConfig;
 use crate::drivers::shared::connecting::dialer::Dialer;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
@@ -52,6 +52,7 @@ impl Probes {
     }
 }
 
+/// What one probe has shown.
 #[derive(PartialEq)]
 pub(in crate::drivers::rabbitmq) enum ProbeResult {
     Works,
@@ -105,7 +106,7 @@ impl Probe<'_> {
             channel.call("probe", channel.close(200, "".into())).await?;
             channel = Box::pin(self.connection.channel()).await?;
         }
-        // Neither way is confirmed by the queue. It has the message again when it replies to the next command.
+        // The queue confirms neither. It has the message again when it replies to the next command.
         channel.call("probe", count(&channel, self.queue)).await?;
         Ok(channel)
     }

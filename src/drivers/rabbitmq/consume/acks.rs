@@ -1,4 +1,6 @@
-//! Keeps track of the settlements of a channel.
+//! Tracks the unsettled deliveries of a channel, and groups their acks into few frames. Does no I/O.
+//!
+//! The subscription owns this state, and sends the frames that it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -79,11 +81,13 @@ pub(super) struct Acks {
     in_use: BTreeSet<u64>,
     /// Acked tags whose frame is not sent, with the time of the ack. Oldest first.
     unsent: Vec<(u64, Instant)>,
-    /// True while no frames may be sent, because the broker would push further messages.
+    /// True while no acks may be sent, because each would let the broker push a further message.
     pub(super) are_withheld: bool,
 }
 
 impl Acks {
+    /// Records a delivery. Tags must arrive in order, or a frame with `multiple` could ack one that is not recorded
+    /// yet.
     pub(super) fn deliver(&mut self, tag: u64) {
         self.unsettled.insert(tag, self.acked);
     }
@@ -94,6 +98,7 @@ impl Acks {
         self.unsent.push((tag, now));
     }
 
+    /// Removes a tag without an ack, as after a nack.
     pub(super) fn forget(&mut self, tag: u64) {
         self.unsettled.remove(&tag);
         self.held.remove(&tag);
@@ -117,6 +122,7 @@ impl Acks {
         self.unsettled.range(..=tag).filter(|(tag, _)| !self.in_use.contains(tag)).count()
     }
 
+    /// Notes that the retry of a delivery waits in this process.
     pub(super) fn hold(&mut self, tag: u64) {
         self.held.insert(tag);
     }

@@ -1,8 +1,11 @@
-//! Decides how freely a source may replace its consumer. AMQP needs a new consumer for each new prefetch.
+//! Decides how freely a source may replace its consumer. Does no I/O.
+//!
+//! AMQP needs a new consumer for each new prefetch. But cancelling a consumer can delete an auto-delete queue, or pass
+//! a queue with a single active consumer to another process.
 
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 
-/// The freedom to end the consumer of a queue.
+/// How a source may end or replace its consumer. The last two variants last only until a test of the queue has decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConsumerMode {
     /// The consumer can end at any time.
@@ -49,7 +52,8 @@ impl ConsumerMode {
     }
 }
 
-/// Returns true if a [fixed](ConsumerMode::Fixed) consumer can choose its successor.
+/// Returns true if a [fixed](ConsumerMode::Fixed) consumer can *hand over*: start a successor with a higher priority,
+/// so that this source stays the active consumer with a new prefetch.
 pub(super) fn can_hand_over(profile: &Profile) -> bool {
     let version = profile.version.unwrap_or_default();
     match profile.kind {

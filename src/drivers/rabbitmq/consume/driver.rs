@@ -1,4 +1,15 @@
-//! Fetches and settles the messages of one queue.
+//! Implements [`Driver`] for one queue over AMQP 0-9-1. This file has the state, and each child module one group of
+//! methods.
+//!
+//! | module | job |
+//! |---|---|
+//! | `consumers` | opens and closes the channel, starts and cancels consumers |
+//! | `prefetch` | adapts the prefetch to the engine's demand |
+//! | `exclusive` | creates the exclusive queue of `claim` and `subscribe` |
+//! | `settle`, `copies`, `dead_letters` | ack, requeue, retry and dead-letter |
+//! | `crashes` | counts crashes in a classic queue |
+//! | `keyed` | the settings and warnings of a keyed queue |
+//! | `check`, `watchdog` | notice a replaced or unresponsive queue |
 
 mod check;
 mod consumers;
@@ -59,9 +70,13 @@ pub(in crate::drivers::rabbitmq) enum Access {
     Declared(QueueSpec),
 }
 
-/// Fetches and settles the messages of one queue.
+/// The driver of one source. It has at most one channel at a time, which `prefetch` opens when messages are wanted.
+///
+/// The locks are taken in the order `changing`, `slot`, `state`. Of these, only `changing` is held across an `await`.
+/// The way to recover from any error of the channel is to close it: the broker then requeues its unsettled messages.
 pub(in crate::drivers::rabbitmq) struct RabbitDriver {
     client: Arc<Client>,
+    /// The name with which the source was opened. A subscriber may have [another one](Self::queue()) by now.
     queue: String,
     access: Access,
     options: SourceOptions,
@@ -80,11 +95,12 @@ pub(in crate::drivers::rabbitmq) struct RabbitDriver {
     exchange_warning: Once,
 }
 
-/// The facts about the queue of a source, and the way of its dead letters.
+/// The facts about the queue of a source, and the destination of its dead letters. Replaced as a whole if the queue
+/// changes.
 struct Setup {
     profile: Profile,
     dead_letters: DeadLetterPlan,
-    /// Set once a [rejected](super::dead_letters) dead letter has shown whether further ones arrive.
+    /// Set once a [rejected](RabbitDriver::reject_letter) dead letter has shown whether further ones arrive.
     rejecting_works: OnceCell<bool>,
 }
 
@@ -94,6 +110,8 @@ impl Setup {
     }
 }
 
+/// The facts about a source that outlive its channels.
+///
 /// Its lock is the innermost one: while it is held, no other lock of the driver is taken.
 struct State {
     setup: Arc<Setup>,
@@ -101,7 +119,7 @@ struct State {
     registrations: Vec<Registration>,
     /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
     watchdog: Option<AbortOnDropHandle<()>>,
-    /// The number of names that a subscription has given up.
+    /// The suffix of a subscriber's queue, or 0 for none. It grows when a lost connection still owns the previous name.
     renamed: u64,
     /// The number of consumers that this source has ever started.
     started_consumers: u32,
@@ -212,7 +230,7 @@ impl RabbitDriver {
         }
     }
 
-    /// Returns the slot, which is empty if its channel is closed.
+    /// Locks the slot. First empties it if its channel is closed.
     fn lock(&self) -> MutexGuard<'_, Slot> {
         let mut slot = self.slot.lock();
         if slot.open().is_some_and(|open| !open.channel.status().connected()) {
@@ -245,6 +263,7 @@ impl RabbitDriver {
         self.on_open(|open| open.plan(&setup.profile, ask))
     }
 
+    /// Takes messages that the broker has already pushed, or returns the error that has ended the subscription.
     fn take_pushed(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let mut slot = self.lock();
         let Some(open) = slot.open() else {

@@ -26,7 +26,8 @@ const OPERATION: &str = "mark queue as failing";
 /// The time for which retries must go on without an ack, and then the time between two declarations.
 const INTERVAL: Duration = Duration::from_secs(20);
 
-/// Outlasts two checks. It cannot change, because the broker refuses to declare a queue again with other arguments.
+/// The marker's `x-expires`, which outlasts two periodic checks. It cannot change, because the broker refuses to
+/// declare a queue again with other arguments.
 const EXPIRY_MILLIS: i64 = 150_000;
 
 /// The timeout for the declaration. A batch of retries waits meanwhile.
@@ -55,6 +56,7 @@ impl Streak {
     }
 }
 
+/// Decides when a source declares the marker, the queue whose name ends in [`FAILING_MARKER`]. `None` after an ack.
 #[derive(Default)]
 pub(super) struct FailingMarker(Mutex<Option<Streak>>);
 

@@ -12,7 +12,8 @@ const NOTABLE_BYTES: u64 = 256 << 20;
 pub(super) struct LogGrowth {
     deliveries: u64,
     bytes: u64,
-    /// Its tag, and the number of acks that had passed it when it became the oldest. An earlier message was to blame for those.
+    /// Its tag, and the number of acks that had passed it when it became the oldest. An earlier message was to blame
+    /// for those.
     oldest: (u64, usize),
 }
 

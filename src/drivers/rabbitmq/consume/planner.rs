@@ -11,6 +11,11 @@
 //!
 //! A keyed queue is always `Keyed`: its prefetch is one setting of the program. A quorum queue delivers returned messages in
 //! the order of their return. If a consumer took only the first of them, and returned those again, they would come last.
+//!
+//! The driver carries out each [`Step`], and reports back with the `note_` methods. *Credit* is the number of further
+//! messages that the broker may push, and *surplus* the pushed messages that the engine does not want yet. An *anchor*
+//! is a minimal consumer that keeps an auto-delete queue alive. A message *crosses* a cancel if it is in transit at
+//! that moment.
 
 #[cfg(test)]
 mod tests;
@@ -139,6 +144,7 @@ pub(super) struct Replacement {
     highest: usize,
 }
 
+/// The reason for a handover.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Reason {
     /// The queue may have further returned messages. The source may hold up to `most`.
@@ -147,7 +153,7 @@ pub(super) enum Reason {
     Shortage { limit: usize },
 }
 
-/// Follows the channel.
+/// The events that the driver reports.
 impl Planner {
     pub(super) fn new(mode: ConsumerMode, timeout: Option<LastTimeout>, now: Instant) -> Self {
         Self {
@@ -209,7 +215,7 @@ impl Planner {
     }
 }
 
-/// Answers questions.
+/// Queries.
 impl Planner {
     pub(super) fn mode(&self) -> ConsumerMode {
         self.mode
@@ -292,7 +298,7 @@ impl Planner {
     }
 }
 
-/// Plans.
+/// The choice of the next step.
 impl Planner {
     /// Returns the prefetch of the first fixed consumer.
     ///
@@ -386,7 +392,8 @@ impl Planner {
     pub(super) fn next_limit(&mut self, replacement: Replacement, acks: &Acks, now: Instant) -> usize {
         let Replacement { total, peak, highest, .. } = replacement;
         let earlier = acks.unsettled.len();
-        // The ack of an earlier message gives the new consumer no credit, so a fast source would need yet another one at once.
+        // The ack of an earlier message gives the new consumer no credit, so a fast source would need yet another one
+        // at once.
         let peak = if self.ack_rate.soon_settles(earlier, now) { peak } else { total };
         let limit = match peak.saturating_sub(earlier).min(total) {
             // The total cannot grow further. Without the whole limit, each earlier message would need a new consumer.

@@ -1,4 +1,7 @@
-//! Reads, replaces and deletes the [retry marker](crate::drivers::rabbitmq::rules::retry_marker) of a queue.
+//! Reads and replaces the [retry marker](crate::drivers::rabbitmq::rules::retry_marker) of a queue over AMQP 0-9-1.
+//!
+//! The marker is a small queue with one message, which records the retries that wait inside a process, for the next
+//! process. The new message is confirmed before the old ones are acked, so a crash cannot lose the record.
 
 use bytes::Bytes;
 use lapin::options::{BasicAckOptions, BasicGetOptions, QueueDeclareOptions, QueueDeleteOptions};

@@ -1,4 +1,15 @@
-//! A channel with its consumers: collects the messages that the broker pushes, and sends acks in groups.
+//! The state of one channel of a source: its consumers, the messages that the broker has pushed, and the pending acks.
+//!
+//! The [driver](super::driver) sends the commands that have a reply, such as `basic.consume`. No method here waits, so
+//! all can run under the mutex of the [`Slot`]. A delivery passes these steps:
+//!
+//! 1. lapin buffers it, and wakes the [`Signals`].
+//! 2. [`Subscription::collect`] converts it, records its tag in `acks` as unsettled, and appends it to `pushed`.
+//! 3. The driver takes it from `pushed` for the engine, together with a [`Token`].
+//! 4. It is settled. A nack is sent at once, and an ack waits briefly to share a frame with others.
+//!
+//! Dropping the subscription closes the channel. The broker then requeues all unsettled deliveries, and a quorum queue
+//! counts that towards their delivery limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,58 +49,71 @@ use crate::source::{Cause, Destination};
 /// messages that the broker may push.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// The time after which an anchor requeues a message that is not fetched.
+/// The idle time after which the message that an [anchor](Subscription::is_anchored) holds is requeued.
 const ANCHOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The highest number of unsettled deliveries that a message reports if an earlier message can have caused them. A
-/// consumer handles such a message alone, and does not dead-letter it.
+/// The highest crash count (`unsettled_deliveries`) that a message reports if an earlier message of its channel may
+/// have caused the crashes. At this count, a `QueueConsumer` handles the message alone, but does not dead-letter it.
 const MAX_SHARED_FAILURES: u32 = Message::SUSPICIOUS;
 
+/// Identifies a delivery for its settlement. It is valid only while its subscription [has](Subscription::has) it.
 #[derive(Clone)]
 pub(in crate::drivers::rabbitmq) struct Token {
+    /// The subscription that has received the message.
     pub(super) generation: u64,
+    /// The AMQP delivery tag.
     pub(super) tag: u64,
     /// The number of the consumer that has received the message, or 0 after `basic.get`.
     pub(super) consumer: u64,
-    /// The message, if a plain requeue would do harm.
+    /// A clone of the message, if `basic.nack` could break the order or exhaust the delivery limit. A requeue then
+    /// [restores](Subscription::restore) the message in this process, or publishes a copy.
     pub(super) kept: Option<Message>,
-    /// True for a copy, which has reached the queue with another routing key than the original.
+    /// True for a copy that came through the default exchange, and so with another routing key than the original.
     pub(super) is_rerouted: bool,
     /// True if the message is redelivered, no requeue of this source explains that, and the broker has not counted it.
+    /// It may have been in flight when a process crashed.
     pub(super) is_returned_by_other: bool,
 }
 
-/// The treatment of the deliveries of a queue.
+/// How the queue treats deliveries. The driver derives this from the queue's [`Profile`] when it opens the channel.
 #[derive(Clone, Copy)]
 pub(super) struct QueueRules {
-    /// See [`is_requeued_as_copy`].
+    /// The delivery count from which a copy replaces a requeue. See [`is_requeued_as_copy`].
     pub(super) safe_requeues: u32,
-    /// See [`dead_letter_limit`](crate::drivers::rabbitmq::inspect::profile::Profile::dead_letter_limit).
+    /// The delivery count at which the broker dead-letters a message that returns. See [`Profile::dead_letter_limit`].
     pub(super) dead_letter_limit: Option<i64>,
+    /// True if the queue is itself a dead-letter queue.
     pub(super) has_dead_letters: bool,
-    /// True if even a queue that is taken for a classic one may count deliveries. On RabbitMQ, the count of such a message
-    /// comes from its publisher.
+    /// True on LavinMQ, where even a queue that passes for a classic one may set `x-delivery-count`. In a classic queue
+    /// on RabbitMQ, that header comes from the publisher.
     pub(super) may_count_deliveries: bool,
+    /// True if the broker has revealed the queue's arguments to this user.
     pub(super) sees_arguments: bool,
-    /// See [`Profile::cancels_late_consumers`].
+    /// True if a `basic.cancel` from the broker can mean that `consumer_timeout` was exceeded.
     pub(super) cancels_late_consumers: bool,
-    /// See [`Profile::keeps_log_behind_oldest`].
+    /// True if the queue frees no disk space behind its oldest unsettled message.
     pub(super) keeps_log: bool,
-    /// True for a keyed queue to which a policy can give delayed retries.
+    /// True for a keyed queue on RabbitMQ 4.3 or later, where a policy can delay requeued messages and so break the
+    /// order.
     pub(super) checks_late_returns: bool,
 }
 
+/// A consumer on the channel.
 struct ConsumerEntry {
     consumer: Consumer,
+    /// Unique within the channel, and above 0. Each [`Token`] of this consumer has it.
     number: u64,
-    /// True if the consumer ends after the messages that are in transit.
+    /// True if the source has cancelled the consumer. It ends without an error, after the messages that are in transit.
     is_cancelled: bool,
     has_delivered: bool,
 }
 
-/// The place for the subscription of a source.
+/// Holds the current subscription of a source, if there is one.
+///
+/// The driver, its watchdog and the background task share it through one mutex, which is never held across an `await`.
 pub(super) enum Slot {
-    /// Has the last timeout, from which the next channel learns.
+    /// No channel is open. Keeps the last exceeded `consumer_timeout`, so that the next channel starts with a lower
+    /// prefetch.
     Empty(Option<LastTimeout>),
     Open(Box<Subscription>),
 }
@@ -121,7 +145,7 @@ impl Slot {
         drop(self.take());
     }
 
-    /// Returns true if `consumer_timeout` has ended the last subscription that has ended.
+    /// Returns true if the most recently lost subscription was ended by `consumer_timeout`.
     pub(super) fn has_timed_out(&mut self) -> bool {
         match self {
             Self::Empty(timeout) => timeout.is_some_and(|timeout| timeout.is_last_loss),
@@ -146,49 +170,94 @@ impl Slot {
     }
 }
 
+/// The id and the attempt of each delivery that has reached the delivery limit, by its tag. Some may be settled
+/// already.
+///
+/// Closing the channel dead-letters the unsettled ones, which must be logged. That is rare: a requeue does not count
+/// since RabbitMQ 4.3, and before that, a copy replaces the message in time. But if the copy is refused, the message
+/// stays unsettled until the channel closes.
+#[derive(Default)]
+pub(super) struct LastDeliveries(BTreeMap<u64, (String, u32)>);
+
+impl LastDeliveries {
+    pub(super) fn insert(&mut self, tag: u64, message: &Message, acks: &Acks) {
+        // Settled ones are removed here, so that an ack costs nothing more.
+        if self.0.len() > 2 * acks.unsettled.len() {
+            self.0.retain(|tag, _| acks.unsettled.contains_key(tag));
+        }
+        self.0.insert(tag, (message.id().to_owned(), message.attempt()));
+    }
+
+    /// Logs the unsettled ones, after their channel has closed.
+    pub(super) fn log_unsettled(&self, queue: &str, destination: &Destination, acks: &Acks) {
+        let cause = Cause::new("delivery_limit").with_detail(
+            "the message reached the queue's delivery limit when the source closed without settling it",
+        );
+        for (_, (id, attempt)) in self.0.iter().filter(|(tag, _)| acks.unsettled.contains_key(tag)) {
+            log::dead_lettered(queue, destination, id, *attempt, &cause);
+        }
+    }
+}
+
+/// A channel with its consumers and its unsettled deliveries.
+///
+/// - Each delivery in `pushed`, and each one that the engine holds, is unsettled in `acks`. A tag must be settled only
+///   once, and only on its own channel, or the broker closes the channel. So check [`has`](Self::has) first.
+/// - Deliveries are [accepted](Self::accept) in the order of their tags. Otherwise, an ack with `multiple` could cover
+///   a delivery that `acks` has not seen yet, and that message would be lost.
+/// - `ended` never returns to `None`. Once it is set, the broker may have requeued the deliveries, so the driver
+///   reports their settlements as `Stale`, and opens a new channel.
 pub(super) struct Subscription {
     /// Distinguishes channels, because tags start again on each.
     generation: u64,
+    /// Only this subscription consumes and settles on it.
     pub(super) channel: Channel,
-    /// Has the tags of `pushed`, too.
+    /// The unsettled tags, including those of `pushed`, and the acks that are not sent yet.
     pub(super) acks: Acks,
+    /// The messages that have arrived, and that the engine has not fetched.
     pub(super) pushed: Pushed<Token>,
     last_deliveries: LastDeliveries,
     late_returns: LateReturns,
     log_growth: LogGrowth,
-    /// The unsettled deliveries of the last message that arrived.
+    /// The crash count of the last message that arrived.
     last_failures: Option<u32>,
+    /// Decides the prefetch. It must be told of each consumer and each delivery.
     pub(super) planner: Planner,
-    /// True while the queue does not answer its probes.
+    /// True while the queue does not reply to the watchdog's probes. Fetches that find no message then fail.
     pub(super) is_silent: bool,
     queue: String,
     pub(super) rules: QueueRules,
+    /// The recent settlements, which a quorum queue may still be processing.
     burst: Burst,
     /// Oldest first. There are several only while one replaces another.
     consumers: Vec<ConsumerEntry>,
     /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
     ended: Option<Error>,
-    /// True while a consumer starts. Its messages cannot be read yet, so those of other consumers must wait.
+    /// True while a consumer starts. Its deliveries cannot be read yet, so nothing is collected, to keep the tags in
+    /// order.
     is_starting: bool,
     /// The number of requeued messages that have not arrived again, and that no other source had returned before.
     own_returns: usize,
-    /// True if the last delivery has brought `own_returns` to 0. Requeued messages arrive in order, so no earlier one is left.
+    /// True if the last delivery has brought `own_returns` to 0. Requeued messages arrive in order, so no earlier one
+    /// is left.
     pub(super) has_own_returns_back: bool,
     limit_warning: Once,
-    /// The number of messages that have arrived and of consumers that have started.
+    /// The number of messages that have arrived plus that of consumers that have started. It only grows.
     events: u64,
-    /// True if the broker has ended a consumer without a reason.
+    /// True if the broker has sent `basic.cancel` for a consumer, which gives no reason.
     is_cancelled: bool,
     signals: Arc<Signals>,
     _background_task: AbortOnDropHandle<()>,
 }
 
-/// The tasks that a pushed message wakes.
+/// The waker that lapin calls when a consumer has a delivery or has ended. It passes that on to both tasks below.
 #[derive(Default)]
 struct Signals {
-    /// True if the consumer must be polled. Each settlement asks whether it has ended, and polling is slow.
+    /// True if the consumers must be polled. Each settlement asks whether they have ended, and polling is slow.
     needs_poll: AtomicBool,
+    /// The task in [`Subscription::poll_until`]. Only one can wait at a time.
     fetching: AtomicWaker,
+    /// Wakes [`run_background_task`].
     background: Notify,
 }
 
@@ -201,6 +270,8 @@ impl Wake for Signals {
 }
 
 impl Subscription {
+    /// Creates a subscription without consumers, and starts its background task. The caller must store it in `place`,
+    /// through which that task finds it.
     pub(super) fn new(
         channel: Channel,
         queue: String,
@@ -244,7 +315,7 @@ impl Subscription {
         self.channel.clone()
     }
 
-    /// Adds a consumer, whose start `took` this long.
+    /// Adds a consumer that the broker has confirmed, and resumes collecting. `took` is the time that its start took.
     pub(super) fn add(&mut self, consumer: Consumer, priority: i32, took: Duration) {
         self.send_acks();
         self.planner.note_consumer(priority, took, &self.acks);
@@ -276,7 +347,9 @@ impl Subscription {
         ask(&mut self.planner, situation)
     }
 
-    /// Expects the end of all consumers but one that `stays`. Returns the tags to cancel.
+    /// Marks all consumers as cancelled, except the one that `stays`. Returns the tags for the caller's `basic.cancel`.
+    ///
+    /// Call this first, or the end of those consumers is taken for a cancel by the broker.
     pub(super) fn cancel(&mut self, stays: Option<&ShortString>) -> Vec<ShortString> {
         let mut tags = Vec::new();
         for ConsumerEntry { consumer, is_cancelled, .. } in &mut self.consumers {
@@ -291,11 +364,13 @@ impl Subscription {
         self.consumers.len()
     }
 
-    /// Returns true if the only purpose of the consumer is to stay subscribed.
+    /// Returns true if the only consumer is an anchor: one with a prefetch of 1 and the lowest priority, which only
+    /// keeps the broker from deleting an auto-delete or expiring queue.
     pub(super) fn is_anchored(&self) -> bool {
         !self.planner.is_consuming() && self.consumers.len() == 1
     }
 
+    /// Returns the consumer tag of the oldest consumer.
     pub(super) fn oldest_tag(&self) -> Option<ShortString> {
         self.consumers.first().map(|oldest| oldest.consumer.tag())
     }
@@ -304,7 +379,8 @@ impl Subscription {
         self.consumers.last().is_some_and(|newest| newest.has_delivered)
     }
 
-    /// Returns a number that changes when a message arrives or the consumer changes. `None` if there is no consumer.
+    /// Returns a value, only for comparing, that changes when a message arrives or a consumer starts. `None` if the
+    /// source is not consuming.
     pub(super) fn progress(&mut self) -> Option<(u64, u64)> {
         (!self.has_ended() && self.planner.is_consuming() && !self.consumers.is_empty())
             .then_some((self.generation, self.events))
@@ -361,13 +437,14 @@ impl Subscription {
         arrived.len() > before
     }
 
-    /// Returns the most unsettled deliveries that a pushed message can have, or `None` before the first one arrives.
+    /// Returns the highest crash count that a pushed message can have, or `None` before the first one arrives.
     ///
-    /// Returned messages come first, so those that are still in transit have no more than the last one.
+    /// Requeued messages come first, so those that are still in transit have no higher count than the last one.
     pub(super) fn failures(&self) -> Option<u32> {
         self.pushed.first().map(Message::unsettled_deliveries).max(self.last_failures)
     }
 
+    /// Records a delivery as unsettled, and appends it to `pushed`. `consumer` is 0 for the result of `basic.get`.
     pub(super) fn accept(&mut self, delivery: Delivery, consumer: u64) {
         let QueueRules { safe_requeues, has_dead_letters, .. } = self.rules;
         let mode = self.planner.mode();
@@ -385,7 +462,8 @@ impl Subscription {
         if is_last {
             self.last_deliveries.insert(tag, &message, &self.acks);
         }
-        // Other replicas take most requeued messages, so `own_returns` can be too high. A suspect is never among them.
+        // Other replicas take most requeued messages, so `own_returns` can be too high. A message that is requeued as a
+        // copy never counts as one of ours.
         let is_own_return =
             is_redelivered && self.own_returns > 0 && !is_requeued_as_copy(&message, safe_requeues);
         self.own_returns -= usize::from(is_own_return);
@@ -397,9 +475,11 @@ impl Subscription {
         let is_returned_by_other = is_redelivered && !is_own_return && !is_counted;
         self.last_failures = Some(message.unsettled_deliveries());
         let max_failures = match mode {
-            // A fixed consumer cannot hold a suspect message alone. The one that kills the process soon comes first.
+            // A fixed consumer keeps its prefetch, so each crash counts against all its messages. The poison message
+            // soon becomes the first of a channel (tag 1), so only that one may report a higher count.
             ConsumerMode::Fixed | ConsumerMode::Keyed if tag > 1 => MAX_SHARED_FAILURES,
-            // A consumer behind a wrapper may not know that deploys count, and must not dead-letter the message either.
+            // On a keyed queue, each deploy raises the count. A `QueueConsumer` behind a wrapper of the source may not
+            // know that, so the count stays below the level at which it would dead-letter the message.
             ConsumerMode::Keyed => Message::PRIME_SUSPECT - 1,
             _ => u32::MAX,
         };
@@ -417,7 +497,7 @@ impl Subscription {
         );
     }
 
-    /// LavinMQ counts deliveries only in a queue with a limit.
+    /// Warns once of an unknown delivery limit. LavinMQ counts deliveries only in a queue that has a limit.
     fn warn_about_hidden_limit(&self) {
         self.limit_warning.call_once(|| {
             tracing::warn!(
@@ -445,6 +525,8 @@ impl Subscription {
         async move { channel.call(operation, channel.basic_qos(prefetch, BasicQosOptions::default())).await }
     }
 
+    /// Collects the messages that have arrived, and returns true if the broker has ended a consumer or closed the
+    /// channel.
     pub(super) fn has_ended(&mut self) -> bool {
         self.collect().is_some()
     }
@@ -477,11 +559,12 @@ impl Subscription {
         if self.has_ended() || is_done(self) { Poll::Ready(()) } else { Poll::Pending }
     }
 
+    /// Returns true if the delivery belongs to this channel, and is not settled yet.
     pub(super) fn has(&self, token: &Token) -> bool {
         self.generation == token.generation && self.acks.unsettled.contains_key(&token.tag)
     }
 
-    /// Sends the acks that wait, after [`ACK_DELAY`] or earlier.
+    /// Sends the pending acks now if they are a quarter of the prefetch. Otherwise, the background task sends them.
     pub(super) fn send_acks_soon(&mut self) {
         let are_many = |open: &Self| open.acks.unsent() * 4 >= open.planner.limit();
         if are_many(self) {
@@ -506,18 +589,20 @@ impl Subscription {
         None
     }
 
+    /// Sends one frame for the acks below the oldest unsettled tag.
     fn send_acks_before_gap(&mut self) {
         let frame = self.acks.frame_before_gap();
         self.send_frames(frame);
     }
 
-    /// Sends all acks that wait.
+    /// Sends all pending acks, unless they are withheld.
     pub(super) fn send_acks(&mut self) {
         let frames = self.acks.frames();
         self.send_frames(frames);
     }
 
-    /// Frames must be queued in the order of their tags, so the caller holds the lock.
+    /// Sends a `basic.ack` for each pair of a tag and its `multiple` flag. The frames must be queued in the order of
+    /// their tags, so this happens without an `await`, under the mutex of the slot.
     fn send_frames(&mut self, acks: impl IntoIterator<Item = (u64, bool)>) {
         let mut frames = 0;
         for (tag, multiple) in acks {
@@ -530,6 +615,7 @@ impl Subscription {
         }
     }
 
+    /// Ends the withholding of acks, with which the driver denies the broker further credit, and sends them.
     pub(super) fn resume_acks(&mut self) {
         self.acks.are_withheld = false;
         self.send_acks();
@@ -557,15 +643,15 @@ impl Subscription {
         self.burst.add(1, SystemClock.now());
     }
 
-    /// Lets this source fetch a message again. It stays unsettled for the broker.
+    /// Returns a fetched message to `pushed`, in the order of its tag. It stays unsettled for the broker.
     pub(super) fn restore(&mut self, message: &Message, token: &Token) {
         self.acks.set_in_use(token.tag, false);
         self.pushed.restore(message.clone().put_back(), token.clone(), |other| other.tag < token.tag);
         self.signals.fetching.wake();
     }
 
-    /// Requeues the message of an idle anchor. Another consumer can take it, and the broker's `consumer_timeout` starts
-    /// again.
+    /// Requeues the message that an anchor holds while the source is idle. Another consumer can then take it, and the
+    /// broker's `consumer_timeout` starts again. A message that is near its delivery limit stays here.
     fn requeue_anchored_message(&mut self) {
         if !self.is_anchored() || self.pushed.len() != 1 || self.pushed.has_overflow() {
             return;
@@ -604,7 +690,10 @@ impl Drop for Subscription {
     }
 }
 
-/// Sends acks once they have waited for [`ACK_DELAY`]. Collects messages, because lapin buffers them without a limit.
+/// Sends acks once they have waited for [`ACK_DELAY`]. Also collects messages, because lapin buffers them without a
+/// limit.
+///
+/// Runs until its subscription is dropped.
 async fn run_background_task(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
     let mut due = None;
     loop {
@@ -618,30 +707,6 @@ async fn run_background_task(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
             if is_idle {
                 subscription.requeue_anchored_message();
             }
-        }
-    }
-}
-
-/// The id and the attempt of each such delivery, by its tag. Some may be settled already.
-#[derive(Default)]
-pub(super) struct LastDeliveries(BTreeMap<u64, (String, u32)>);
-
-impl LastDeliveries {
-    pub(super) fn insert(&mut self, tag: u64, message: &Message, acks: &Acks) {
-        // Settled ones are removed here, so that an ack costs nothing more.
-        if self.0.len() > 2 * acks.unsettled.len() {
-            self.0.retain(|tag, _| acks.unsettled.contains_key(tag));
-        }
-        self.0.insert(tag, (message.id().to_owned(), message.attempt()));
-    }
-
-    /// Logs the unsettled ones, after their channel has closed.
-    pub(super) fn log_unsettled(&self, queue: &str, destination: &Destination, acks: &Acks) {
-        let cause = Cause::new("delivery_limit").with_detail(
-            "the message reached the queue's delivery limit when the source closed without settling it",
-        );
-        for (_, (id, attempt)) in self.0.iter().filter(|(tag, _)| acks.unsettled.contains_key(tag)) {
-            log::dead_lettered(queue, destination, id, *attempt, &cause);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Sends declarations, on a connection whose loss affects no consumer.
 //!
 //! RabbitMQ closes the whole connection if it cannot start a quorum queue, or dislikes a type or a deprecated setting.
-//! That would requeue every message in flight. The publishing connection is no way out, because an alarm blocks it.
+//! That would requeue every message in flight. The publishing connection is no alternative, because an alarm blocks it.
 //!
 //! A queue that can be a quorum queue is declared under its [lock](lock).
 
@@ -41,6 +41,7 @@ const CONCURRENT_LOCKS: usize = 8;
 /// The number of times that a queue is declared while the broker fails to start it.
 const CREATION_ATTEMPTS: u32 = 3;
 
+/// Opens [sessions](Session), and shares one separate connection between them. It is also the restorer's I/O.
 pub(in crate::drivers::rabbitmq) struct Declarer {
     consuming: Arc<Connection>,
     /// Reports no events, because the loss of the separate connection is no outage.
@@ -218,7 +219,7 @@ impl Session<'_> {
         Ok(reply)
     }
 
-    /// Sends commands at once, so that they share a round trip. Returns their answers up to the first error, after which the
+    /// Sends commands at once, so that they share a round trip. Returns their replies up to the first error, after which the
     /// broker ignores the rest.
     async fn run_all<T>(
         &mut self,
@@ -244,7 +245,7 @@ impl Session<'_> {
         }
     }
 
-    /// Returns an open channel. The caller puts it back unless a command fails.
+    /// Returns an open channel. The caller stores it in `channels` again unless a command fails.
     async fn take_channel(&mut self, via: Via) -> Result<Channel> {
         match self.channels[via as usize].take() {
             Some(channel) if channel.status().connected() => Ok(channel),

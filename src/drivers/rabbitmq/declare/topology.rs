@@ -1,4 +1,8 @@
-//! Creates and removes queues, exchanges and bindings, and notes them for the restorer.
+//! Implements the calls that change the topology over AMQP 0-9-1: `declare`, `create_queue`, `delete_queue`, `bind` and
+//! `unbind`.
+//!
+//! A declaration is noted for the restorer after the broker has accepted it, so that it is repeated after a lost
+//! connection. A removal is noted before it is sent, so that the restorer cannot undo it.
 
 use super::declarer::Session;
 use crate::broker::backend::Binding;
@@ -235,6 +239,9 @@ impl Client {
     }
 
     /// Declares a queue of a topology, and the dead-letter queue of its defaults. Returns the variant that the broker has.
+    ///
+    /// It tries the [variants](QueueSpec::variants) of the queue in turn, from the safest on, until the broker accepts
+    /// one.
     pub(super) async fn declare_queue(
         &self,
         session: &mut Session<'_>,
@@ -302,7 +309,8 @@ impl Client {
         Ok(true)
     }
 
-    /// Returns the first variant that the broker accepts, or else the refusal that says most about the program's own settings.
+    /// Returns the first variant that the broker accepts, or else the refusal that says most about the program's own
+    /// settings.
     async fn declare_first<'a>(
         &self,
         session: &mut Session<'_>,
@@ -323,7 +331,8 @@ impl Client {
         }
     }
 
-    /// Deletes a queue, and first its wait queues, whose messages would reach the next queue of this name.
+    /// Deletes a queue with all that windlass has created for it, except its dead-letter queue. Its wait queues go
+    /// first, because their messages would reach the next queue of this name.
     pub(in crate::drivers::rabbitmq) async fn delete_queue(&self, queue: &str) -> Result<()> {
         // This waits for the restorer, which may need the lock.
         self.restorer().forget_queue(queue).await;

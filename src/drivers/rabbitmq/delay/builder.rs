@@ -1,4 +1,5 @@
-//! Declares the parts of a delay path before a message takes it. A driver adds only its [`Commands`].
+//! Declares the wait queues, exchanges and bindings of a [`DelayPath`] before a message takes it, and caches the
+//! results. A driver adds only its [`Commands`].
 //!
 //! Whatever lasts is declared under the [lock](lock) of the queue, after a look-up of that queue. So no message enters a wait
 //! queue that may still vanish, and nothing is created for a queue that `delete_queue` has removed.
@@ -85,7 +86,8 @@ impl Sender {
 #[derive(Default)]
 pub(crate) struct DelayPathBuilder {
     queues: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Declared>>>>,
-    /// The wait queues that the broker has neither created nor refused, each with the time at which a message first needed it.
+    /// The wait queues that the broker has neither created nor refused, each with the time at which a message first
+    /// needed it.
     unfinished: Mutex<HashMap<Unfinished, Instant>>,
     has_unfinished: Notify,
 }
@@ -98,9 +100,11 @@ pub(crate) struct Unfinished {
     delay: Delay,
 }
 
-/// Its mutex is held during the declarations, so that concurrent messages share them, and keep their order.
+/// The declarations for one queue. Its mutex is held during them, so that concurrent messages share them, and keep
+/// their order.
 #[derive(Default)]
 struct Declared {
+    /// The time of each part's last successful declaration.
     at: HashMap<Part, Instant>,
     /// The last error of a part. It is also the result for each call that has begun by this time.
     failures: HashMap<Part, (Instant, Error)>,
@@ -111,7 +115,8 @@ struct Declared {
 impl DelayPathBuilder {
     /// Declares the missing parts of a delay path, and calls `publish`. Repeats both once if someone has deleted a part.
     ///
-    /// Returns `AlreadyClaimed` for the exclusive queue of another connection, unless its owner has [claimed](Self::claim) it.
+    /// Returns `AlreadyClaimed` for the exclusive queue of another connection, unless its owner has
+    /// [claimed](Self::claim) it.
     pub(crate) async fn send<F: Future<Output = Result<()>>>(
         &self,
         path: &DelayPath<'_>,
@@ -201,7 +206,8 @@ impl DelayPathBuilder {
         begun
     }
 
-    /// Waits for wait queues that their messages have not managed to create. A task of the driver [finishes](Self::finish) them.
+    /// Waits for wait queues that their messages have not managed to create. A task of the driver
+    /// [finishes](Self::finish) them.
     pub(crate) async fn next_unfinished(&self) -> Vec<Unfinished> {
         while self.unfinished.lock().is_empty() {
             self.has_unfinished.notified().await;

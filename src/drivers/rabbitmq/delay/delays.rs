@@ -1,4 +1,7 @@
 //! The delays that wait queues have, and those that add up to the delay of a message.
+//!
+//! Each [`Delay`] is a part of the name of a wait queue. So these tables are a stored format: the tools and
+//! `delete_queue` do not find a wait queue whose delay is missing here.
 
 use std::fmt;
 use std::time::Duration;

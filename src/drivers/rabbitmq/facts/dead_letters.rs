@@ -14,7 +14,7 @@ use crate::source::{Destination, SourceOptions};
 /// The number of dead letters whose destination is remembered. The log asks for it right after the settlement.
 const REMEMBERED: usize = 4_096;
 
-/// The way that the dead letters of a source take.
+/// The destination of the dead letters of a source.
 pub(crate) struct DeadLetterPlan {
     origin: String,
     /// Gets the dead letters that do not follow `rule`.
@@ -125,7 +125,7 @@ impl DeadLetterPlan {
         (is_kept && !self.is_retry_loop(routes, rule)).then_some((&rule.exchange, key))
     }
 
-    /// Returns true if the rule leads any key back to the origin. The queues on that way hold retries, so they are no place
+    /// Returns true if the rule leads any key back to the origin. The queues in that loop hold retries, so they are no place
     /// for a dead letter with another key, either.
     fn is_retry_loop(&self, routes: &impl Routes, rule: &Rule) -> bool {
         let no_headers = Headers::new();
@@ -136,7 +136,7 @@ impl DeadLetterPlan {
 
     /// Follows a message through each queue that may dead-letter it again.
     ///
-    /// Any queue on the way may return it, because its TTL need not be an argument: a policy can set it, too.
+    /// Any of those queues may return it, because its TTL need not be an argument: a policy can set it, too.
     fn fate(&self, routes: &impl Routes, exchange: &str, key: &str, headers: &Headers) -> Fate {
         let mut fate = Fate::Kept;
         let mut visited = BTreeSet::new();

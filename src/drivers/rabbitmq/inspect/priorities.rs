@@ -1,13 +1,16 @@
-//! Finds out how a queue treats priorities, for the guard of the publisher.
+//! Inspects a queue before a message with a priority is published to it, over AMQP 0-9-1.
+//!
+//! The shared [`PriorityGuard`](crate::drivers::rabbitmq::rules::priority_guard::PriorityGuard) caches the result, and
+//! refuses a priority that the queue would ignore.
 
 use std::sync::Arc;
 
+use super::checks::{declaration_of, inspect, inspect_again};
 use super::profile::Inspected;
+use super::profile::Profile;
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
-use crate::drivers::rabbitmq::inspect::checks::{declaration_of, inspect, inspect_again};
-use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::drivers::rabbitmq::rules::declaration::Declaration;
 use crate::drivers::rabbitmq::rules::priority_guard::{PriorityFacts, needs_guard};
 use crate::error::{ErrorKind, Result};

@@ -8,7 +8,8 @@ use crate::drivers::rabbitmq::rules::has_exceeded_limit;
 use crate::drivers::rabbitmq::rules::priority_guard::PriorityFacts;
 use crate::message::Message;
 
-/// The release in which quorum queues began to tell requeues from failures, to time out single consumers, and to compact their log.
+/// The release in which quorum queues began to tell requeues from failures, to time out single consumers, and to
+/// compact their log.
 pub(in crate::drivers::rabbitmq) const NEW_QUORUM_QUEUES: Version = [4, 3, 0];
 
 /// The delivery limit of RabbitMQ 4 for a queue that sets none.
@@ -122,8 +123,8 @@ impl Profile {
         }
     }
 
-    /// Returns true for a quorum queue of RabbitMQ 4.3 or later. A consumer can choose its own timeout there, and a policy can
-    /// delay the messages that it returns.
+    /// Returns true for a quorum queue of RabbitMQ 4.3 or later. A consumer can choose its own timeout there, and a
+    /// policy can delay the messages that it returns.
     pub(in crate::drivers::rabbitmq) fn is_new_quorum_queue(&self) -> bool {
         self.kind == Kind::Quorum && self.is_since(NEW_QUORUM_QUEUES)
     }
@@ -220,7 +221,8 @@ impl PriorityFacts for Inspected {
 /// Returns true if a copy must replace this message instead of a requeue.
 ///
 /// RabbitMQ before 4.3 counts each requeue as an unsettled delivery. Later releases count requeues in a separate header.
-/// They get a copy only if the message [is spent](has_exceeded_limit), because a crash can leave both messages in the queue.
+/// They get a copy only if the message [has exceeded a limit](has_exceeded_limit), because a crash can leave both
+/// messages in the queue.
 pub(in crate::drivers::rabbitmq) fn is_requeued_as_copy(message: &Message, safe_requeues: u32) -> bool {
     match message.headers().get("x-acquired-count") {
         None => message.unsettled_deliveries() >= safe_requeues,

@@ -1,4 +1,5 @@
-//! Records the channel of each lane, and decides when a lane gives it up.
+//! Records the channel of each [`Lane`] (the messages to one target), and decides when a lane gives it up. Does no I/O:
+//! `T` is the channel, which the pool opens.
 //!
 //! Lanes never use a channel at the same time. An error would end the publishes of all of them, and lapin would report a
 //! returned message for the wrong one.

@@ -19,6 +19,7 @@ const UNIT: usize = 40 * 1_024;
 const BULK_FACTOR: u32 = 8;
 const BULK_UNIT: usize = 1_024;
 
+/// The size of each window. A small message takes [`BULK_FACTOR`] places on the shared connection, and one in bulk.
 pub(in crate::drivers::rabbitmq) const PLACES: u32 = MAX_UNCONFIRMED * BULK_FACTOR;
 
 /// The messages that share a channel.
@@ -42,7 +43,7 @@ impl Lane {
     }
 }
 
-/// The way of one message.
+/// The lane and the window that one message uses.
 pub(super) struct Assignment {
     pub(super) lane: Lane,
     pub(in crate::drivers::rabbitmq) window: Arc<Window>,
@@ -59,8 +60,8 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    /// Returns the way of the next message, which has `size` bytes. Calls `has_bulk` to learn if the connection for bulk is
-    /// open, with true if it would help.
+    /// Assigns the next message, which has `size` bytes. Calls `has_bulk` to learn if the connection for bulk is open,
+    /// with true if it would help.
     pub(in crate::drivers::rabbitmq) fn assign(
         &mut self,
         lane: Lane,

@@ -1,4 +1,6 @@
 //! Finds channels for publishing within the `channel_max` of a connection, and closes those that stay idle.
+//!
+//! Each lane (the messages to one target) has a channel. If the connection is full, a new lane takes over an idle one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

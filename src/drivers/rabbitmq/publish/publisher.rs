@@ -1,4 +1,8 @@
-//! Publishes messages, and waits for their confirmation.
+//! Publishes messages over AMQP 0-9-1, and waits for the broker's confirms.
+//!
+//! Each [`Target`] has a [`Lane`]: a channel and a window of unconfirmed messages. A publish waits for room in the
+//! window, and for its channel, and then sends. Messages of one lane keep their order, unless they are [large](LARGE).
+//! A busy queue on a distant broker can move to a second connection, `bulk`, where its window is larger.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -52,7 +56,8 @@ const MAX_BODY: usize = 512 << 20;
 #[derive(Clone, Copy)]
 pub(in crate::drivers::rabbitmq) enum Target<'a> {
     Queue(&'a str),
-    /// An exchange that routes all messages for this `first_hop` to one queue. They share a lane, as those for a queue do.
+    /// An exchange that routes all messages for this `first_hop` to one queue, as on a delay path.
+    /// They share a lane, as those for a queue do.
     Through {
         exchange: &'a str,
         key: &'a str,
@@ -410,6 +415,7 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
+    /// Sends the message. Holds its channel and its place in the window until the broker has confirmed it.
     pub(in crate::drivers::rabbitmq) async fn send(
         self,
         lane_channel: Arc<LaneChannel>,

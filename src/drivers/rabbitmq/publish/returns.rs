@@ -1,6 +1,8 @@
 //! Assigns returned messages to their publishes.
 //!
 //! lapin attaches a returned message to the next confirmation of its channel, which can belong to an earlier publish.
+//!
+//! So one task polls all publishes of a channel, and matches each `basic.return` by its routing key and its message id.
 
 use std::future::poll_fn;
 use std::io;

@@ -1,4 +1,6 @@
-//! The facts that a source knows if it has a connection of its own, as over AMQP 1.0.
+//! The restorer's methods for AMQP 1.0, where each source has its own connection, and reports what it finds there.
+//!
+//! A queue is *unverified* from a lost connection until someone has seen that it still exists.
 
 use super::Restorer;
 use crate::broker::topology::Destination;

@@ -1,4 +1,4 @@
-//! An exchange, a queue or a binding.
+//! The exchanges, queues and bindings that the restorer declares, and the graph of the routes between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,6 +6,7 @@ use std::hash::{Hash, Hasher};
 
 use crate::broker::topology::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 
+/// An exchange, a queue or a binding, with its settings.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Object {
     Exchange(ExchangeSpec),
@@ -121,6 +122,7 @@ pub(super) fn reach<'a>(
     reached
 }
 
+/// The objects for which a caller waits.
 pub(super) enum Scope {
     All,
     /// These exchanges with all their bindings, and these queues.

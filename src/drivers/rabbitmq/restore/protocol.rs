@@ -1,4 +1,4 @@
-//! The I/O that a driver gives to the restorer.
+//! What a driver gives to the restorer: its I/O, and a log with its own target.
 
 use futures::future::BoxFuture;
 
@@ -13,13 +13,14 @@ pub(crate) trait Protocol: Send + Sync {
     fn requests(&self) -> Box<dyn Requests + '_>;
 }
 
-/// A method that takes a list answers for its start, in order, and for at least one item. The caller asks again for the rest.
+/// A method that takes a list may return results for only its start: in order, and for at least one item. The caller
+/// asks again for the rest.
 pub(crate) trait Requests: Send {
     /// Declares objects. Fails only if the broker is not reached.
     fn restore<'a>(&'a mut self, via: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>>;
 
-    /// Like [`restore`](Self::restore), for a queue that is missing. Other replicas create it at the same time, so it needs its
-    /// [lock](crate::drivers::rabbitmq::restore::lock).
+    /// Like [`restore`](Self::restore), for a queue that is missing. Other replicas create it at the same time, so it
+    /// needs its [lock](crate::drivers::rabbitmq::restore::lock).
     fn create<'a>(&'a mut self, via: Via, queue: &'a Object) -> BoxFuture<'a, Result<Vec<Declared>>> {
         self.restore(via, std::slice::from_ref(queue))
     }
@@ -40,7 +41,7 @@ pub(crate) enum Via {
     Separate,
 }
 
-/// The broker's answer to a declaration. The errors go into the log, and into the health of a source.
+/// The broker's reply to a declaration. The errors go into the log, and into the health of a source.
 pub(crate) enum Declared {
     Done,
     /// The exchange exists with another type, so it routes by other rules.
@@ -51,6 +52,7 @@ pub(crate) enum Declared {
     Failed(Error),
 }
 
+/// An event that the restorer logs.
 pub(crate) enum Notice<'a> {
     /// A queue is back that the broker should have kept.
     Recreated(&'a str),

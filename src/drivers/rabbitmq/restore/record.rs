@@ -1,4 +1,9 @@
 //! Remembers what a program has declared, and decides which objects the restorer declares again.
+//!
+//! Does no I/O. It also follows the routes between these objects, and tracks the *abandoned* ones: auto-delete queues
+//! and exchanges that the program has stopped using. The broker deletes such a queue with its last consumer, and such
+//! an exchange with its last binding. If a reconnect declared them again, they would have neither, and stay for ever.
+//! Their settings are kept, because a source or a publish may need them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +18,40 @@ use crate::drivers::rabbitmq::facts::keyed::keyed_queue;
 
 /// The number of abandoned queues and exchanges whose settings are kept. A program can declare new ones for each session.
 const KEPT: usize = 1_000;
+
+/// The auto-delete queues whose last source has closed, and the auto-delete exchanges that have lost a binding. Such an
+/// exchange is abandoned only while it is bound to nothing else that is in use.
+#[derive(Default)]
+struct Candidates {
+    /// A higher rank is more recent. An exchange ranks above its queues, so it is forgotten after them.
+    ranks: BTreeMap<Destination, u64>,
+    last_rank: u64,
+}
+
+impl Candidates {
+    fn insert(&mut self, candidate: Destination) {
+        self.last_rank += 1;
+        self.ranks.insert(candidate, self.last_rank);
+    }
+
+    /// Returns true if it was a candidate.
+    fn remove(&mut self, candidate: &Destination) -> bool {
+        self.ranks.remove(candidate).is_some()
+    }
+
+    /// Removes and returns the oldest ones beyond [`KEPT`].
+    fn take_surplus(&mut self) -> Vec<Destination> {
+        let mut surplus = Vec::new();
+        while self.ranks.len() > KEPT
+            && let Some((oldest, _)) = self.ranks.iter().min_by_key(|(_, rank)| **rank)
+        {
+            let oldest = oldest.clone();
+            self.ranks.remove(&oldest);
+            surplus.push(oldest);
+        }
+        surplus
+    }
+}
 
 /// The objects that this broker has declared and not removed.
 #[derive(Default)]
@@ -373,40 +412,6 @@ impl Routes for Record {
     fn bindings_of_queue(&self, queue: &str) -> Vec<BindingSpec> {
         let declared = self.bindings.iter().filter(|binding| binding.binds_queue(queue)).cloned();
         declared.chain(self.calls.bindings_of(queue)).collect()
-    }
-}
-
-/// The auto-delete queues whose last source has closed, and the auto-delete exchanges that have lost a binding. Such an
-/// exchange is abandoned only while it is bound to nothing else that is in use.
-#[derive(Default)]
-struct Candidates {
-    /// A higher rank is more recent. An exchange ranks above its queues, so it is forgotten after them.
-    ranks: BTreeMap<Destination, u64>,
-    last_rank: u64,
-}
-
-impl Candidates {
-    fn insert(&mut self, candidate: Destination) {
-        self.last_rank += 1;
-        self.ranks.insert(candidate, self.last_rank);
-    }
-
-    /// Returns true if it was a candidate.
-    fn remove(&mut self, candidate: &Destination) -> bool {
-        self.ranks.remove(candidate).is_some()
-    }
-
-    /// Removes and returns the oldest ones beyond [`KEPT`].
-    fn take_surplus(&mut self) -> Vec<Destination> {
-        let mut surplus = Vec::new();
-        while self.ranks.len() > KEPT
-            && let Some((oldest, _)) = self.ranks.iter().min_by_key(|(_, rank)| **rank)
-        {
-            let oldest = oldest.clone();
-            self.ranks.remove(&oldest);
-            surplus.push(oldest);
-        }
-        surplus
     }
 }
 

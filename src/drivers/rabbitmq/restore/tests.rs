@@ -1,3 +1,5 @@
+//! Tests the restorer with a simulated broker, for the calls of `create_queue`, `bind` and `claim`.
+
 #[cfg(feature = "rabbitmq")]
 mod topologies;
 

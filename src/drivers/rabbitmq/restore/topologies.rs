@@ -1,4 +1,7 @@
-//! The rules for the objects of `declare`, which only the AMQP 0-9-1 driver has.
+//! The restorer's methods that only the AMQP 0-9-1 driver needs, mostly because only it has `declare` and its
+//! topologies.
+//!
+//! The `record` has what the program has declared, and the `backlog` what is still to be declared again.
 
 use super::object::{Node, Object};
 use super::protocol::Via;

@@ -144,7 +144,7 @@ pub(crate) fn browsing_refused(queue: &str) -> Error {
     Error::new(ErrorKind::Unsupported, "browse").with_message(text)
 }
 
-/// Returns the error of a listing that has failed to replace a [spent](super::delivery_limit) letter with a copy.
+/// Returns the error of a listing that has failed to replace an [over-limit](super::delivery_limit) letter with a copy.
 pub(crate) fn over_limit_letter_not_copied(queue: &str) -> Error {
     let text = "stopped at a dead letter that has exceeded a delivery limit and could not be replaced with a copy; \
         the broker drops each such letter that is read if this queue has the same limit; grant `write` on \
@@ -155,7 +155,8 @@ pub(crate) fn over_limit_letter_not_copied(queue: &str) -> Error {
         .with_transient(false)
 }
 
-/// Returns the purpose of a queue from the result of [`find_limits`](crate::engine::Tools::find_limits), which refuses a stream.
+/// Returns the purpose of a queue from the result of [`find_limits`](crate::broker::backend::Tools::find_limits), which
+/// refuses a stream.
 pub(crate) fn purpose_of(limits: Result<Vec<&'static str>>) -> Result<Purpose> {
     match limits {
         Ok(limits) if limits.contains(&"x-message-ttl") => Ok(Purpose::Timer),

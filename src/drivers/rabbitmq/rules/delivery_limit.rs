@@ -1,16 +1,18 @@
 //! The number of unsettled deliveries after which a quorum queue drops or dead-letters a message.
 //!
-//! Since RabbitMQ 4.0, a dead letter carries its `delivery_count` into the next quorum queue. From 4.3 on, any return compares
-//! that count with the limit: `return_one` in <https://github.com/rabbitmq/rabbitmq-server/blob/main/deps/rabbit/src/rabbit_fifo.erl>.
-//! A policy often gives both queues the same limit. So a letter that has exceeded it is spent: a copy must replace it, because
-//! the broker would drop it as soon as it returns.
+//! Since RabbitMQ 4.0, a dead letter carries its `delivery_count` into the next quorum queue. From 4.3 on, any return
+//! compares that count with the limit: `return_one` in
+//! <https://github.com/rabbitmq/rabbitmq-server/blob/main/deps/rabbit/src/rabbit_fifo.erl>. A policy often gives both
+//! queues the same limit. So a copy must replace such an *over-limit* letter, because the broker would drop it as soon
+//! as it returns.
 
 use super::rabbitmqctl::{escape, quote};
 use crate::broker::topology::standard::DELIVERY_LIMIT;
 use crate::message::Message;
 use crate::message::amqp::Properties;
 
-/// Returns true for a received message that has exceeded a delivery limit. Its count outlasts later deaths, such as an expiry.
+/// Returns true for a received message that has exceeded a delivery limit. Its count outlasts later deaths, such as an
+/// expiry.
 pub(crate) fn has_exceeded_limit(message: &Message) -> bool {
     message.metadata::<Properties>().is_some_and(|own| own.for_copies.has_exceeded_limit)
 }

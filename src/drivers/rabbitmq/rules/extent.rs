@@ -9,9 +9,12 @@ use crate::message::amqp::Overtakers;
 /// A scan must not follow a busy publisher for ever. Beyond its count, it reads as many messages again, or this many.
 const FURTHER: usize = 1_000;
 
+/// The progress of one scan.
 pub(crate) struct ScanRange {
+    /// The length of the queue at the start.
     counted: usize,
     read: usize,
+    /// The value of `read` at which the queue is counted again.
     end: usize,
     overtakers: Overtakers,
     is_cut_short: bool,

@@ -135,7 +135,7 @@ pub(crate) fn add_history(
 
 /// Removes the [`route_headers`], and returns the route by which a message has first reached the queue of its consumer.
 ///
-/// `exchange_before_path` is the exchange in the [directions](take_path_headers) of a message that has any.
+/// `exchange_before_path` is the exchange in the [delay headers](take_path_headers) of a message that has any.
 fn take_route(
     headers: &mut Headers,
     delivered: &Properties,

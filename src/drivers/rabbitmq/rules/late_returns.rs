@@ -1,9 +1,10 @@
-//! Notices that a keyed queue has delayed the messages that its last consumer returned, so that later ones have overtaken them.
+//! Notices that a keyed queue has delayed the messages that its last consumer returned, so that later ones have
+//! overtaken them.
 //!
-//! From RabbitMQ 4.3 on, a policy with `delayed-retry-type` does that, whatever the arguments of the queue say. AMQP shows
-//! neither the policy nor the number of delayed messages. So the first sign is a returned message that follows a new one of its key.
-//! That alone proves nothing: a consumer that becomes active a second time gets returned messages in their order. So the message
-//! must also be older than all of its key that this consumer has had.
+//! From RabbitMQ 4.3 on, a policy with `delayed-retry-type` does that, whatever the arguments of the queue say. AMQP
+//! shows neither the policy nor the number of delayed messages. So the first sign is a returned message that follows a
+//! new one of its key. That alone proves nothing: a consumer that becomes active a second time gets returned messages
+//! in their order. So the message must also be older than all of its key that this consumer has had.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;

@@ -1,4 +1,8 @@
-//! Checks the priority of a message against its queue before it is published. A driver adds only the check at that queue.
+//! Checks the priority of a message against its queue before it is published, and caches what it knows about each
+//! queue.
+//!
+//! A queue silently ignores a priority for which it has no level, and a priority would reorder a keyed queue. A driver
+//! adds only the inspection of the queue.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -16,7 +20,7 @@ use crate::drivers::shared::publishing::gate::{Gate, OnOutage, Route};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, is_reply_address};
 
-/// The time after which a queue is looked at again. Nothing tells a publisher that another program has replaced it.
+/// The time after which a queue is inspected again. Nothing tells a publisher that another program has replaced it.
 const TRUSTED_FOR: Duration = Duration::from_mins(1);
 
 /// That time for a queue that [is hidden](PriorityFacts::is_hidden).
@@ -29,14 +33,14 @@ pub(crate) trait PriorityFacts: Send + Sync {
 
     fn is_keyed(&self) -> bool;
 
-    /// Returns true if the broker refuses a part of each check, and logs that.
+    /// Returns true if the broker refuses a part of each inspection, and logs that.
     fn is_hidden(&self) -> bool;
 }
 
 /// Remembers the queues to which this process has published a priority.
 pub(crate) struct PriorityGuard<S> {
     dialer: Arc<Dialer>,
-    /// Lets concurrent messages share one check, and keep their order.
+    /// Lets concurrent messages share one inspection, and keep their order.
     gate: Gate,
     inspections: Mutex<HashMap<String, Arc<Inspection<S>>>>,
 }
@@ -84,7 +88,7 @@ impl<S: PriorityFacts> PriorityGuard<S> {
         send: impl FnOnce(Message) -> F,
     ) -> Result<T> {
         let arrival = self.gate.arrive();
-        // An earlier check refuses nothing, because the user may just have repaired the queue.
+        // An earlier inspection refuses nothing, because the user may just have repaired the queue.
         let usable = || {
             self.last_inspection(queue).filter(|last| {
                 last.is_current(self.dialer.lost_connections())
@@ -105,7 +109,7 @@ impl<S: PriorityFacts> PriorityGuard<S> {
         turn.send(pin!(send(message))).await
     }
 
-    /// Makes the next message look at a queue that this process has changed.
+    /// Makes the next message inspect a queue that this process has changed.
     pub(crate) fn forget(&self, queue: &str) {
         self.inspections.lock().remove(queue);
     }

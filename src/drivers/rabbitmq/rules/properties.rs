@@ -1,4 +1,8 @@
-//! The properties that a copy of a message cannot have.
+//! Converts the AMQP properties that a queue acts on, and that a copy of a message therefore cannot always keep.
+//!
+//! Such a property is *withheld*: it travels in a `windlass-*` header instead. That applies to the expiration, the user
+//! id and the cluster id. The priority is the property `priority`, and is in the header `windlass-priority` only if the
+//! queue must not sort the message by it.
 
 use std::borrow::Cow;
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,4 +1,5 @@
-//! Keeps names text in the commands that errors and warnings suggest.
+//! Builds the `rabbitmqctl` commands that errors and warnings suggest, with names escaped for patterns and for the
+//! shell.
 
 use crate::error::{Chain, Error, ErrorKind};
 
@@ -13,7 +14,8 @@ pub(super) fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Adds the fix to the refusal of a part. Errors contain no user name, and AMQP does not show the present patterns.
+/// Adds the fix to the error of a user who may not declare or use the wait queues of `queue`. The command has placeholders,
+/// because errors contain no user name, and AMQP does not show the present patterns.
 ///
 /// The broker names only the first permission that is missing, so the command grants all three.
 pub(crate) fn permission_refused(virtual_host: &str, queue: &str, refusal: Error) -> Error {

@@ -1,6 +1,6 @@
 //! Finds the risks of an existing queue, and warns once of each kind.
 //!
-//! The arguments of a queue never change, so a risk is no finding of a check, which can come and go.
+//! The arguments of a queue never change, so a risk is no finding of the periodic check, which can come and go.
 
 use std::collections::HashSet;
 

@@ -1,3 +1,5 @@
+//! Tests which policies get a warning.
+
 use serde_json::{Value, json};
 
 use super::Policies;

@@ -25,6 +25,8 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(9);
 const FAULT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 impl RabbitDriver {
+    /// Implements the engine's periodic check. The first one runs while the source opens, so its errors refuse the
+    /// source.
     pub(super) async fn check(&self, Check { operation, is_first }: Check) -> Result<Findings> {
         let mut findings = Findings::default();
         // Without a channel, each fetch inspects the queue, and reports the errors.
@@ -87,6 +89,8 @@ impl RabbitDriver {
         self.lock().close();
     }
 
+    /// Notices a queue that was replaced or delivers nothing. A fault counts only if it is found twice, with no
+    /// delivery between.
     async fn check_queue(&self, operation: &'static str, findings: &mut Findings) -> Result<()> {
         // For a user who cannot see the arguments, the broker would log several refusals each minute.
         let sees_arguments = self.state().sees_arguments;

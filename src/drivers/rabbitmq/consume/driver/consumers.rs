@@ -1,4 +1,8 @@
-//! Opens and closes the channel of a source, and starts and ends its consumers.
+//! Opens and closes the channel of a source, and starts and cancels its consumers.
+//!
+//! `prefetch.rs` decides when, and holds the driver's `changing` lock meanwhile. An *anchor* is a consumer with a
+//! prefetch of 1 and the lowest priority (`i32::MIN`), which keeps the broker from deleting an auto-delete or expiring
+//! queue.
 
 use std::time::Duration;
 
@@ -23,7 +27,7 @@ use crate::source::Destination;
 /// The time for which a queue can have messages, and not use the credit of its consumer.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The room that a tag has before its number, in bytes.
+/// The room that a consumer tag has before its number: the 255 bytes of AMQP, minus a dash and ten digits.
 const LONGEST_START: usize = 244;
 
 impl RabbitDriver {
@@ -118,7 +122,7 @@ impl RabbitDriver {
         consumer_tag(self.options.consumer_tag.as_deref(), state.handler_name.as_deref(), number)
     }
 
-    /// Completes an error of subscribing. A source that has opened tries again after each of them.
+    /// Adds the queue to an error, and notes a missing queue. Once the source has opened, each error becomes transient.
     pub(super) fn explain(&self, mut error: Error) -> Error {
         if error.kind() == ErrorKind::NotFound {
             self.state().note_missing_queue();
@@ -187,6 +191,8 @@ impl RabbitDriver {
     }
 
     /// Closes the channel, and deletes an exclusive queue.
+    ///
+    /// First requeues the pushed messages where closing the channel would count against them as a failed delivery.
     pub(super) async fn end(&self) -> Result<()> {
         self.stop_watchdog();
         let exclusive = !matches!(self.access, Access::Shared);
@@ -277,7 +283,8 @@ fn consumer_arguments(priority: i32, own_timeout: Option<i64>) -> FieldTable {
     table(priority.into_iter().chain(timeout))
 }
 
-/// Returns the tag of a consumer. It starts with the program's `own` tag, or else with the names of the handler and the host.
+/// Returns a consumer tag, from which an operator can tell which program holds a message. It starts with the program's
+/// `own` tag, or else with the names of the handler and the host.
 ///
 /// The number makes it sort after the tags of earlier consumers. When a channel ends, a quorum queue of RabbitMQ 3 returns
 /// the messages of its consumers in that order.

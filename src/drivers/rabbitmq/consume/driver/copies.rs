@@ -1,4 +1,6 @@
-//! Replaces a delivery with a copy, and creates the queue for it.
+//! Publishes the copy that replaces a delivery: a retry, a requeue that must not count, or a dead letter.
+//!
+//! The original is acked only after the broker has confirmed its copy. If the copy fails, the original stays unsettled.
 
 use std::time::{Duration, Instant};
 
@@ -22,10 +24,10 @@ use crate::message::Message;
 /// The time for which a refused command is not sent again.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);
 
-/// The time after which a copy that is not confirmed looks for an alarm.
+/// The interval at which an unconfirmed copy checks for a memory or disk alarm.
 const ALARM_POLL: Duration = Duration::from_millis(250);
 
-/// The state that the copies of a source share.
+/// The recent refusals, one for each permission that copies need, and the last check of the dead-letter queue.
 #[derive(Default)]
 pub(super) struct Copies {
     publishing_to_queues: Refusal,
@@ -40,6 +42,7 @@ pub(super) struct Copies {
 struct Refusal(Mutex<Option<(Instant, Error)>>);
 
 impl Refusal {
+    /// Runs `command`, unless the broker has refused it within [`REFUSAL_TIME`]. Returns that error again instead.
     async fn guard(&self, command: impl Future<Output = Result<()>>) -> Result<()> {
         let last = || self.0.lock();
         if let Some((_, error)) = last().as_ref().filter(|(end, _)| SystemClock.now() < *end) {
@@ -96,8 +99,8 @@ impl RabbitDriver {
         }
     }
 
-    /// Lets waiting messages reach a queue that may have been replaced. A user who may not bind it gets the error at the
-    /// first retry.
+    /// Binds the queue to the exchange through which its delayed messages return, once for each channel. The queue may
+    /// have been replaced, and so have lost that binding. A user who may not bind it gets the error at the first retry.
     pub(super) async fn rebind_delay_path(&self) {
         if !std::mem::take(&mut self.state().needs_rebind) {
             return;
@@ -161,6 +164,7 @@ impl RabbitDriver {
         }
     }
 
+    /// Publishes with a confirm. During an alarm, fails instead of waiting.
     pub(super) async fn publish_copy(&self, target: Target<'_>, copy: &Message) -> Result<()> {
         let refusal = match target {
             Target::Queue(_) => &self.copies.publishing_to_queues,

@@ -3,7 +3,10 @@
 //! A copy with a higher count replaces a redelivered message, and joins the end of the queue. From 10 crashes on, a requeue
 //! is a copy, too, so that only a crash or a lost channel sets the flag. A source that has lost a channel counts nothing.
 //!
-//! Each deploy sets the flag as well, and must not reorder the queue. So a first count needs the evidence of a [`CrashMarker`].
+//! Each deploy sets the flag as well, and must not reorder the queue. So a first count needs the evidence of a
+//! [`CrashMarker`].
+//!
+//! A *suspect* is a redelivered message against which a crash is counted.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -63,7 +66,7 @@ pub(super) struct CrashCounter {
 struct CrashState {
     /// The generation of the first channel that has delivered a message.
     first_channel: Option<u64>,
-    /// `None` until the marker is read.
+    /// How many more messages without a count may become suspects. `None` until the marker is read.
     suspects_left: Option<usize>,
     marked: Option<Marked>,
     /// True once a redelivered message has arrived.
@@ -239,6 +242,10 @@ impl CrashState {
     }
 }
 
+/// A consumer of an empty queue that shows whether a process has crashed while it held redelivered messages.
+///
+/// Each source with such messages consumes the marker, and the last one deletes it. So only a crash or a lost
+/// connection leaves it without a consumer.
 pub(in crate::drivers::rabbitmq::consume) struct CrashMarker {
     name: ShortString,
     channel: Channel,

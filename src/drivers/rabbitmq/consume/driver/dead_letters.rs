@@ -1,7 +1,8 @@
 //! Publishes dead letters: to a queue, or through the dead-letter exchange of their queue.
 //!
-//! The broker deletes a rejected message if its exchange leads nowhere, and AMQP shows neither policies nor bindings. So
-//! dead letters are published, with a confirmation. They are [rejected](self) only if the user may not publish.
+//! The broker deletes a rejected message if its exchange leads nowhere, and AMQP shows neither policies nor bindings.
+//! So dead letters are published, with a confirm. They are [rejected](RabbitDriver::reject_letter) only if the source
+//! has `native_dead_letters`, and its user may not publish them.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ const RETURNED: &str = "windlass-dead-letter-returned";
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Client {
-    /// Returns the way of the dead letters of `queue`. Their default queue is named after `stem`.
+    /// Decides where the dead letters of `queue` go. Their default queue is named after `stem`.
     pub(super) fn plan_dead_letters(
         &self,
         queue: &str,
@@ -191,6 +192,9 @@ impl RabbitDriver {
     }
 
     /// Rejects a dead letter. Returns the `refusal` of its copy instead if it might not arrive.
+    ///
+    /// The broker confirms no rejection, and drops a message that it cannot route. So the first one must be seen to
+    /// arrive.
     pub(super) async fn reject_letter(
         &self,
         plan: &DeadLetterPlan,

@@ -1,4 +1,16 @@
-//! Declares the exclusive queue of a source.
+//! Creates and binds the exclusive queue of a source from `claim`, `subscribe` or a topology.
+//!
+//! An exclusive queue belongs to the connection that has declared it, and the broker deletes it with that connection,
+//! together with its messages and bindings. So [`RabbitDriver::ensure_ownership`] runs before each consumer starts. Who
+//! creates the queue again after a lost connection depends on the [`Access`]:
+//!
+//! | access | first created by | created again by |
+//! |---|---|---|
+//! | `Subscribed` | this file | this file, with its bindings to the [`Topic`] |
+//! | `Claimed` | this file | the restorer, which knows the calls of `bind` |
+//! | `Declared` | `Broker::declare` | the restorer, which knows the topology |
+//!
+//! [`RabbitDriver::end`] deletes the queue when the source closes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,11 +34,13 @@ const OPERATION: &str = "subscribe";
 /// The keys for an exchange whose type is hidden. On a direct exchange, the first one matches `broadcast`.
 const KEYS_FOR_ANY_TYPE: [&str; 2] = ["", "#"];
 
-/// The exchange of one subscriber.
+/// The exchange to which a source from `subscribe` listens. It may belong to another program, and have any type.
 pub(in crate::drivers::rabbitmq) struct Topic {
     pub(super) name: String,
-    /// True once the exchange had other settings. A durable fanout in its place would lock its owner out.
+    /// True once the exchange was found with other settings than ours. It is then never created here, because a durable
+    /// fanout in its place would make the next declaration of its owner fail.
     is_foreign: AtomicBool,
+    /// The binding keys that match all messages of the exchange. Empty until [`prepare`](Self::prepare) has succeeded.
     keys: Mutex<Vec<&'static str>>,
 }
 
@@ -40,6 +54,8 @@ impl Topic {
         self.keys.lock().clone()
     }
 
+    /// Makes sure that the exchange exists, and chooses the binding keys for its type. Runs before each new channel,
+    /// because the exchange may have been replaced.
     pub(in crate::drivers::rabbitmq) async fn prepare(&self, client: &Client) -> Result<()> {
         client.restorer().prepare_exchange(&self.name).await?;
         let keys = match self.find_type(client).await? {
@@ -51,10 +67,13 @@ impl Topic {
     }
 
     /// Creates a missing exchange as a durable fanout. Returns the type, if the broker shows it.
+    ///
+    /// AMQP cannot ask for the type. So this declares a fanout, and reads the type from the broker's refusal.
     async fn find_type(&self, client: &Client) -> Result<Option<String>> {
         let name = &self.name;
         if let Some(declared) = client.restorer().with_record(|record| record.exchange(name).cloned()) {
-            // The keys would not suit it, and the binding would be gone once the conflict is.
+            // Fails while the broker has another type than the topology. The keys would not suit that exchange, and the
+            // binding would be deleted with it when someone resolves the conflict.
             client.restorer().check_type(name)?;
             return Ok(Some(declared.kind));
         }
@@ -76,8 +95,9 @@ impl Topic {
                 Some(kind)
             }
             Some(Difference { setting: "type", .. }) => None,
-            // The broker compares the type first.
+            // The broker compares the type first, so it is a fanout that differs in another setting.
             Some(_) => Some(fanout.kind),
+            // The user may not configure the exchange, but can still bind to it.
             None if lacks_permission(&error) && !session.lacks_exchange(Via::Consuming, name).await? => None,
             None => return Err(error),
         };
@@ -87,13 +107,19 @@ impl Topic {
 }
 
 impl RabbitDriver {
-    /// Consumes an exclusive queue. The first call creates that of `claim` or `subscribe`.
+    /// Opens a channel, and starts a consumer with a prefetch of 1 on the exclusive queue.
+    ///
+    /// The first call creates the queue of `claim` or `subscribe`. They call this at once, so that their caller gets
+    /// the error.
     pub(in crate::drivers::rabbitmq) async fn create_and_consume(&self) -> Result<()> {
         self.open(ConsumerMode::Free).await?;
         self.subscribe(1).await
     }
 
     /// Makes sure that an exclusive queue belongs to the connection of `channel`, before a consumer starts there.
+    ///
+    /// Returns `AlreadyClaimed` if another connection owns the name. That can be our own lost connection, until the
+    /// broker notices the loss. Any refusal closes `channel`.
     pub(super) async fn ensure_ownership(&self, channel: &Channel, operation: &'static str) -> Result<()> {
         let queue = self.queue();
         match &self.access {
@@ -115,7 +141,8 @@ impl RabbitDriver {
             }
             Access::Claimed | Access::Declared(_) => {
                 if !self.state().is_claiming {
-                    // Fails if the queue is missing, so that the next attempt restores it with its bindings.
+                    // Only the first claim may create the queue here. Later, it would come back without its bindings, and
+                    // miss messages. This passive declaration fails instead, and the next attempt restores both.
                     channel.call(operation, count(channel, &queue)).await?;
                 }
                 self.declare_exclusive(channel, operation).await
@@ -123,7 +150,8 @@ impl RabbitDriver {
         }
     }
 
-    /// Fails, and closes the channel, if another queue has the name by now.
+    /// Declares the queue, which changes nothing if this connection owns it already. Fails, and closes the channel, if
+    /// another queue has the name by now.
     pub(super) async fn declare_exclusive(&self, channel: &Channel, operation: &'static str) -> Result<()> {
         let queue = Object::Queue(match &self.access {
             Access::Declared(spec) => spec.clone(),

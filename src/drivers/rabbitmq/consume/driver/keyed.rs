@@ -1,4 +1,7 @@
 //! Applies the settings of `create_keyed_queue`, and warns if the queue or its messages cannot keep that promise.
+//!
+//! A keyed queue is a quorum queue with a single active consumer, which handles the messages of each key in order. A
+//! user who may not configure the queue cannot see its arguments, so several warnings rest on indirect signs.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

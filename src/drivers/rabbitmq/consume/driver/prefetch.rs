@@ -1,7 +1,13 @@
-//! Carries out the steps of the [`Planner`](crate::drivers::rabbitmq::consume::planner::Planner), which adapt the number of messages that the
-//! broker may push.
+//! Adapts the number of messages that the broker may push to the engine's demand, down to none for a pause or a
+//! shutdown.
 //!
-//! Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in memory until its copy is published.
+//! The [`Planner`](crate::drivers::rabbitmq::consume::planner::Planner) chooses each [`Step`], and this file sends its
+//! commands. AMQP needs a new consumer for each new prefetch. A message that is in transit when its consumer is
+//! cancelled *crosses* the cancel: a quorum queue takes it back, which can reorder it. So several steps first withhold
+//! acks, until the broker has no credit left.
+//!
+//! Callers hold the driver's `changing` lock. Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in
+//! memory until its copy is published.
 
 use std::time::Duration;
 
@@ -26,6 +32,8 @@ use crate::source::Prefetch;
 const QUIET: Duration = Duration::from_millis(250);
 
 impl RabbitDriver {
+    /// Opens a channel if one is needed, and takes the planner's steps. After an error, the caller must close the
+    /// channel.
     pub(super) async fn adapt(&self, demand: Credit) -> Result<()> {
         if demand.count > 0 && self.lock().open().is_none() {
             Box::pin(self.start(demand)).await?;
@@ -89,7 +97,8 @@ impl RabbitDriver {
         self.start_watchdog()
     }
 
-    /// Fetches the first message without a consumer. A quorum queue with a single active consumer refuses that.
+    /// Finds out whether a quorum queue with hidden arguments has a single active consumer. Such a queue refuses
+    /// `basic.get`, so this fetches the first message with that.
     async fn test_quorum_queue(&self, demand: Credit) -> Result<()> {
         let channel = self.on_open(|open| open.channel.clone())?;
         let got = channel.basic_get(self.queue.as_str().into(), BasicGetOptions::default());
@@ -116,13 +125,16 @@ impl RabbitDriver {
         }
     }
 
-    /// Offers the first message to a second consumer with a higher priority. A classic queue with a single active
-    /// consumer passes it to the first one again. If it does not return, the next message decides.
+    /// Finds out whether a classic queue with hidden arguments has a single active consumer.
+    ///
+    /// Requeues the first message, and offers it to a second consumer with a higher priority. Such a queue passes it to
+    /// the first consumer again. If it does not return, the next message decides.
     async fn test_classic_queue(&self, demand: Credit) -> Result<()> {
         let first = self.on_open(|open| open.oldest_tag())?;
         self.add_consumer(1, i32::MAX - 1).await?;
         self.requeue_pushed(0).await?;
         within(&SystemClock, QUIET * 8, self.wait_until(|open| !open.pushed.is_empty())).await;
+        // Has the second consumer received a message, and has none arrived at all?
         match self.on_open(|open| (open.newest_has_delivered(), open.pushed.is_empty()))? {
             (true, _) => {
                 self.on_open(|open| open.planner.decide(ConsumerMode::Anchored))?;
@@ -228,6 +240,9 @@ impl RabbitDriver {
     }
 
     /// Ends the consumer. `flush` requeues the pushed messages later, after the older ones.
+    ///
+    /// A quorum queue redelivers in the order of the requeues. So an ordered source that holds only some of the
+    /// messages which an earlier one has requeued first takes the rest, or else warns.
     pub(super) async fn stop_deliveries(&self, limits: Prefetch) -> Result<()> {
         let was_consuming = self.lock().open().is_some_and(|open| open.planner.is_consuming());
         self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;

@@ -1,4 +1,7 @@
 //! Settles deliveries: with an ack, a requeue, or a copy and an ack.
+//!
+//! RabbitMQ can neither delay nor change a delivery. So a retry or a dead letter is published as a copy, and the
+//! original is acked only after the confirm. A crash in between duplicates the message, and never loses it.
 
 use std::time::Duration;
 
@@ -18,6 +21,8 @@ use crate::message::Message;
 use crate::source::{Cause, DeadLetter, Destination};
 
 impl RabbitDriver {
+    /// Returns one result for each entry, in their order. `Stale` means that the delivery is settled already, or its
+    /// channel is lost.
     pub(super) async fn settle_batch(&self, batch: &[(Token, Action)]) -> Vec<Result<()>> {
         if matches!(self.access, Access::Shared) && self.failing.is_due(batch, SystemClock.now()) {
             Box::pin(self.failing.declare(&self.client, &self.queue)).await;
@@ -55,8 +60,8 @@ impl RabbitDriver {
         join_all(batch.iter().map(|(token, action)| self.settle_one(token, action))).await
     }
 
-    /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues). Requeues have no reply, so each round waits until the
-    /// queue has grown by the last one.
+    /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues). Requeues have no reply, so each round
+    /// waits until the queue has grown by the last one.
     async fn settle_in_order(&self, mut batch: &[(Token, Action)]) -> Vec<Result<()>> {
         let round = Round::of(&self.setup().profile);
         let end = after(SystemClock.now(), LONGEST_REQUEUE);
@@ -102,6 +107,8 @@ impl RabbitDriver {
         }
     }
 
+    /// Requeues a delivery with `basic.nack`, unless that would do harm. The message then stays in this process for the
+    /// next fetch (to keep the order), or a copy replaces it (to stay below the delivery limit).
     async fn requeue(&self, token: &Token) -> Result<()> {
         if let Some(message) = &token.kept {
             let (rules, mode) = self.with(token, |open| (open.rules, open.planner.mode()))?;
@@ -132,6 +139,8 @@ impl RabbitDriver {
         self.with(token, |open| open.requeue_and_expect(token))
     }
 
+    /// Replaces a delivery with a delayed copy. Dead-letters it if no copy can ever be published (`Invalid`). After
+    /// `Refused`, the delivery stays unsettled, and the retry waits in this process.
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
         let copy = copy.clone().with_unsettled_deliveries(0);
         match self.return_copy(token, &counted_for(&copy, &self.queue), delay).await {

@@ -1,6 +1,9 @@
 //! Notices that a quorum queue has lost its majority, and leaves a node that is cut off from its cluster.
 //!
 //! A node without the majority keeps its clients, and reports the last numbers that it knows. So its queues look empty.
+//!
+//! So when a consumer has been idle for a while, a task probes the queue on its node, and after a failure on the other
+//! nodes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,6 +25,7 @@ use crate::network::url::Address;
 /// The time without a delivery after which the queue is probed.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// The interval at which the consumer's progress is read, and the pause between the probes of a silent queue.
 const TICK: Duration = Duration::from_secs(1);
 
 impl RabbitDriver {
@@ -51,6 +55,7 @@ impl RabbitDriver {
     }
 }
 
+/// The task for one channel. The driver aborts it before it opens another channel, and when it closes.
 struct Watchdog {
     client: Arc<Client>,
     queue: String,

@@ -1,3 +1,5 @@
+//! Tests the planner with a simulated channel.
+
 use std::time::{Duration, Instant};
 
 use super::{PAUSE, Planner, Reason, SHORTAGE, SURPLUS_TIMEOUT, Situation, Step};

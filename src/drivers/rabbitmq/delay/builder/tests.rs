@@ -1,3 +1,5 @@
+//! Tests the builder with a broker that only records its commands.
+
 use std::future::{pending, ready};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
