@@ -1,22 +1,23 @@
-//! The methods of a broker.
+//! Implements [`Backend`] and [`Tools`] over AMQP 0-9-1. Each method validates its names, and passes the call to the
+//! [`Client`], or creates a [`RabbitDriver`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 
+use super::browse::scan;
 use super::client::Client;
 use super::connect::channel::Channel;
-use super::consume::driver::{Access, Keys, RabbitDriver};
-use super::consume::topic::Topic;
-use super::delay::Way;
-use super::delay::changes::run_now;
-use super::inspect::browse::scan;
+use super::consume::driver::{Access, Keys, RabbitDriver, Topic};
+use super::delay::DelayPath;
 use super::inspect::checks::{declaration_of, inspect};
 use super::inspect::profile::Profile;
 use super::publish::publisher::Target;
 use super::rules::declaration::Declaration;
+use super::rules::declaration::purpose_of;
 use super::rules::refuse_reserved_name;
+use super::wait_queues::run_now;
 use crate::broker::backend::refusals::unsupported;
 use crate::broker::backend::{
     Backend, Binding, BrokerFacts, Change, Presence, Publish, Purpose, Routed, StorageKey, Survey, Tools,
@@ -28,7 +29,6 @@ use crate::broker::topology::{DECLARE, ExchangeSpec, QueueSpec, Topology, subscr
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::missing_exchange;
-use crate::drivers::rabbitmq::rules::declaration::purpose_of;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
@@ -58,9 +58,9 @@ impl RabbitBackend {
     /// Opens a source on an exclusive queue. Creates the queue at once, so that the caller gets the error.
     async fn open_exclusive(&self, queue: String, access: Access) -> Result<Arc<dyn MessageSource>> {
         let (client, options) = (Arc::clone(&self.client), SourceOptions::default());
-        let profile = Profile::exclusive(Declaration::default(), client.consuming.version());
+        let profile = Profile::exclusive(Declaration::default(), client.consuming().version());
         let driver = RabbitDriver::new(client, queue, access, options, profile, Keys::new(false))?;
-        driver.occupy().await?;
+        driver.create_and_consume().await?;
         open_source(driver).await
     }
 
@@ -70,8 +70,8 @@ impl RabbitBackend {
     }
 
     async fn send(&self, queue: &str, message: Message, delay: Option<Duration>) -> Result<()> {
-        if delay.is_some() || message.is_copy() && Way::is_needed(queue, &message) {
-            return Box::pin(self.client.publish_on_way(queue, &message, delay.unwrap_or_default())).await;
+        if delay.is_some() || message.is_copy() && DelayPath::is_needed(queue, &message) {
+            return Box::pin(self.client.publish_on_path(queue, &message, delay.unwrap_or_default())).await;
         }
         self.client.publish(queue, &message).await
     }
@@ -83,7 +83,7 @@ impl RabbitBackend {
         publish: impl Fn() -> F,
     ) -> Result<T> {
         check("publish", exchange)?;
-        let Client { consuming, restorer, .. } = &*self.client;
+        let (consuming, restorer) = (self.client.consuming(), self.client.restorer());
         let mut published = publish().await;
         if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
             && restorer.may_be_unused(exchange)
@@ -105,7 +105,7 @@ impl RabbitBackend {
     /// Returns true if a topology shows that the delayed message plugin takes this message, which it would also return.
     fn is_kept_by_plugin(&self, exchange: &str, key: &str, message: &Message) -> bool {
         asks_for_delay(message.headers())
-            && self.client.restorer.with_record(|record| {
+            && self.client.restorer().with_record(|record| {
                 let passed = follow(record, exchange, key, message.headers()).exchanges;
                 passed.iter().filter_map(|name| record.exchange(name)).any(ExchangeSpec::is_delayed)
             })
@@ -114,7 +114,7 @@ impl RabbitBackend {
     /// Returns the settings of an exclusive queue from a topology.
     fn exclusive_queue(&self, queue: &str) -> Option<QueueSpec> {
         self.client
-            .restorer
+            .restorer()
             .with_record(|record| record.queue(queue).filter(|found| found.exclusive).cloned())
     }
 }
@@ -137,10 +137,10 @@ impl Backend for RabbitBackend {
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
             check_source("open", queue, options)?;
-            self.client.restorer.prepare_queue(queue).await?;
+            self.client.restorer().prepare_queue(queue).await?;
             let (profile, access) = match self.exclusive_queue(queue) {
                 Some(spec) => (
-                    Profile::exclusive(declaration_of(&spec), self.client.consuming.version()),
+                    Profile::exclusive(declaration_of(&spec), self.client.consuming().version()),
                     Access::Declared(spec),
                 ),
                 None => (inspect(&self.client, "open", queue).await?, Access::Shared),
@@ -156,7 +156,7 @@ impl Backend for RabbitBackend {
     fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check("publish", queue)?;
-            self.client.guarded(queue, message, |message| self.send(queue, message, delay)).await
+            self.client.with_priority_check(queue, message, |message| self.send(queue, message, delay)).await
         })
     }
 
@@ -200,7 +200,7 @@ impl Backend for RabbitBackend {
     }
 
     fn ping(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.client.publisher.ping())
+        Box::pin(self.client.publisher().ping())
     }
 
     fn scan<'a>(
@@ -224,7 +224,7 @@ impl Backend for RabbitBackend {
             } else {
                 Target::Listeners { exchange, key }
             };
-            self.on_exchange(exchange, || self.client.publisher.publish(target, &message)).await
+            self.on_exchange(exchange, || self.client.publisher().publish(target, &message)).await
         })
     }
 
@@ -233,7 +233,7 @@ impl Backend for RabbitBackend {
         Routed { exchange, key, message, .. }: Routed<'a>,
     ) -> BoxFuture<'a, Result<Message>> {
         Box::pin(async move {
-            let publisher = &self.client.publisher;
+            let publisher = self.client.publisher();
             if !exchange.is_empty() {
                 let target = Target::Exchange { exchange, key };
                 return self.on_exchange(exchange, || publisher.request(target, &message)).await;
@@ -241,7 +241,7 @@ impl Backend for RabbitBackend {
             check("request", key)?;
             let send =
                 |message: Message| async move { publisher.request(Target::Queue(key), &message).await };
-            self.client.guarded(key, message, send).await
+            self.client.with_priority_check(key, message, send).await
         })
     }
 
@@ -269,7 +269,7 @@ impl Backend for RabbitBackend {
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check("broadcast", topic)?;
-            match self.client.publisher.publish(Target::Topic(topic), &message).await {
+            match self.client.publisher().publish(Target::Topic(topic), &message).await {
                 // The topic has never had a subscriber.
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
                 published => published,
@@ -283,7 +283,7 @@ impl Backend for RabbitBackend {
             let queue = QueueSpec::temporary(subscriber_stem(topic)).name;
             let opened = self.open_exclusive(queue.clone(), Access::Subscribed(Topic::new(topic))).await;
             if opened.is_ok() {
-                self.client.restorer.add_subscriber(&queue, topic);
+                self.client.restorer().add_subscriber(&queue, topic);
             }
             // Only an open source waits for an exchange of another type.
             opened.map_err(|error| match error.kind() {
@@ -303,18 +303,13 @@ impl Backend for RabbitBackend {
                 return Err(Error::new(ErrorKind::AlreadyClaimed, "claim").with_message(text));
             }
             let source = self.open_exclusive(queue.to_owned(), Access::Claimed).await?;
-            self.client.restorer.add_claim(queue);
+            self.client.restorer().add_claim(queue);
             Ok(source)
         })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let Client { consuming, probes, publisher, restorer_task, ways_task, .. } = &*self.client;
-            restorer_task.abort();
-            ways_task.abort();
-            futures::join!(consuming.close(), probes.close(), publisher.close());
-        })
+        Box::pin(self.client.close())
     }
 
     fn tools(&self) -> &dyn Tools {
@@ -409,6 +404,7 @@ impl Tools for RabbitBackend {
     }
 }
 
+/// Refuses the name of a queue or an exchange that is empty or too long.
 fn check(operation: &'static str, name: &str) -> Result<()> {
     let longest = if name.is_ascii() { LONGEST_NAME } else { LONGEST_UNICODE };
     if (1..=longest).contains(&name.len()) {

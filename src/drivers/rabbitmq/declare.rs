@@ -1,8 +1,8 @@
 //! Creates and deletes exchanges, queues and bindings over AMQP 0-9-1.
+//!
+//! `topology` has the calls of the `Broker`, `declarer` sends declarations, and `object` has the command for one
+//! object.
 
-mod creation;
 pub(super) mod declarer;
-mod deletion;
-pub(super) mod difference;
 mod object;
-mod variants;
+mod topology;

@@ -1,4 +1,7 @@
-//! The way on which a message returns to its queue, at once or after a delay, with its routing key and its priority.
+//! The wait queues through which a retry or a delayed message returns to its queue, with its routing key and its
+//! priority.
+//!
+//! A [`DelayPath`] is the chain of wait queues for one delay, and [`builder`] declares it. This one delays by 33 s:
 //!
 //! ```text
 //! q.wait.v2.in ──▶ [q.wait.v2.32s] ──▶ q.wait.v2.32s ──▶ [q.wait.v2.1s] ──▶ q.wait.v2.1s
@@ -8,25 +11,21 @@
 //!
 //! A message expires only at the head of its queue, so each wait queue has one delay, and a message passes those that add
 //! up to its own. Each of them dead-letters to an exchange of the same name, which finds the next one in the headers. No
-//! step looks at the routing key, or changes it.
+//! step reads the routing key, or changes it.
 //!
-//! The names of stored format 7 lack `v2`. Its exchanges are auto-delete, which is [not safe](parts), so they only drain.
+//! The names of stored format 7 lack `v2`. Its exchanges are auto-delete, which is [not safe](Part), so they only drain.
 
 mod builder;
-#[cfg(feature = "rabbitmq")]
-pub(super) mod changes;
 mod delays;
-mod parts;
-mod permissions;
-#[cfg(feature = "rabbitmq")]
-pub(super) mod wait_queues;
 
 use std::time::{Duration, SystemTime};
 
-pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, Sender, WayBuilder};
+pub(crate) use self::builder::{Commands, DECLARE_WAIT_QUEUE, DelayPathBuilder, Sender};
 use self::delays::Delay;
-pub(crate) use self::permissions::permission_refused;
-use super::rules::LONGEST_NAME;
+use super::facts::LONGEST_NAME;
+use super::restore::Object;
+use crate::broker::topology::standard::{AT_LEAST_ONCE, DEAD_LETTER_EXCHANGE};
+use crate::broker::topology::{BindingSpec, ExchangeSpec, QueueSpec};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::is_dead_letter_queue;
 use crate::message::{HeaderValue, Headers, Message};
@@ -46,14 +45,18 @@ const SINCE: &str = "windlass-wait-since";
 /// A message that is this early counts as due, because its publisher has another clock.
 const CLOCK_SKEW: Duration = Duration::from_millis(100);
 
+/// The last parts of the names of the exchange before the wait queues, and of the one after them.
 const ENTRANCE: &str = "in";
 const BACK: &str = "back";
+
+/// A temporary wait queue is deleted after its delay and this time, in milliseconds.
+const UNUSED: u64 = 60_000;
 
 /// A group of wait queues. A message stays in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Group {
     Usual,
-    /// See [`Group::for_message`].
+    /// For messages with a high priority before RabbitMQ 4.3, which would hold the others back in a shared wait queue.
     HighPriority,
     /// For a queue that ends with the connection of this number. The broker deletes them some time after their last use.
     /// They have no exchanges, so a message keeps its route only in its headers.
@@ -62,25 +65,6 @@ pub(crate) enum Group {
 
 impl Group {
     const LASTING: [Self; 2] = [Self::Usual, Self::HighPriority];
-
-    /// Keeps the two priority levels of RabbitMQ 4.0 to 4.2 apart. There, only the next message in delivery order can
-    /// expire, so a later one with a high priority would hold the others back. Messages can wait through an upgrade
-    /// from RabbitMQ 3, so that follows the same rule.
-    #[cfg(feature = "rabbitmq")]
-    pub(crate) fn for_message(
-        message: &Message,
-        version: Option<super::rules::declaration::Version>,
-    ) -> Self {
-        use super::facts::priorities::Levels;
-
-        if Levels::TwoLevelQuorum.level_of(super::rules::published_priority(message)) > 0
-            && version < Some([4, 3, 0])
-        {
-            Self::HighPriority
-        } else {
-            Self::Usual
-        }
-    }
 
     /// Returns the name of a wait queue or an exchange of `queue`.
     fn name(self, queue: &str, label: impl std::fmt::Display) -> String {
@@ -98,15 +82,47 @@ impl Group {
     }
 }
 
+/// The exchanges, queues and bindings of a path that are declared together.
+///
+/// Their settings are a stored format: the broker refuses a process that declares one with other arguments.
+///
+/// None of the exchanges is auto-delete. If one is deleted while it is being bound, RabbitMQ 4.3.6 to 4.3.8 store a
+/// record with which the virtual host cannot start: <https://github.com/rabbitmq/rabbitmq-server/issues/18393>.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Part {
+    /// The queue itself, which is only looked up.
+    Destination,
+    /// The exchange that leads to the queue itself, and its binding.
+    Back,
+    /// A wait queue, its binding to the entrance, and the exchange behind it.
+    Queue(Group, Delay),
+    /// The binding of a wait queue to the exchange behind the previous one.
+    Link { group: Group, from: Delay, to: Delay },
+}
+
+impl Part {
+    /// Returns the time after which the part is declared again.
+    fn trusted_for(self) -> Duration {
+        match self {
+            // Only a declaration postpones its expiry.
+            Self::Queue(Group::Temporary(_), _) => Duration::from_secs(1),
+            // A publish or a new link fails if the queue is missing, so this only bounds the memory.
+            Self::Queue(..) => Duration::from_secs(86_400),
+            // No publish shows that these are missing.
+            Self::Destination | Self::Back | Self::Link { .. } => Duration::from_secs(60),
+        }
+    }
+}
+
 /// The wait queues that a message passes, longest delay first, and the queue that it then joins.
-pub(crate) struct Way<'a> {
+pub(crate) struct DelayPath<'a> {
     queue: &'a str,
     group: Group,
     delay: Duration,
     delays: Vec<Delay>,
 }
 
-impl<'a> Way<'a> {
+impl<'a> DelayPath<'a> {
     pub(crate) fn new(queue: &'a str, delay: Duration, group: Group) -> Self {
         let delays = match group {
             _ if delay.is_zero() => Vec::new(),
@@ -117,7 +133,7 @@ impl<'a> Way<'a> {
         Self { queue, group, delay, delays }
     }
 
-    /// Returns the way without a delay.
+    /// Returns the path without a delay, which only keeps the routing key.
     pub(crate) fn back_to(queue: &'a str) -> Self {
         Self::new(queue, Duration::ZERO, Group::Usual)
     }
@@ -130,10 +146,10 @@ impl<'a> Way<'a> {
         copy.has_own_key_in(queue)
             && !is_dead_letter_queue(queue)
             && DeadLetter::of(copy).is_none()
-            && Way::back_to(queue).back().len() <= LONGEST_NAME
+            && DelayPath::back_to(queue).back().len() <= LONGEST_NAME
     }
 
-    /// Returns the exchange to publish to, or `None` to publish straight to the [first stop](Self::first_stop).
+    /// Returns the exchange to publish to, or `None` to publish straight to the [first hop](Self::first_hop).
     pub(crate) fn exchange(&self) -> Option<String> {
         match self.delays.first() {
             _ if self.is_temporary() => None,
@@ -143,7 +159,7 @@ impl<'a> Way<'a> {
     }
 
     /// Returns the name of the first queue, or else of the exchange. The broker routes all messages with one name alike.
-    pub(crate) fn first_stop(&self) -> String {
+    pub(crate) fn first_hop(&self) -> String {
         match self.delays.first() {
             Some(delay) => self.group.name(self.queue, delay),
             None if self.is_temporary() => self.queue.to_owned(),
@@ -156,8 +172,8 @@ impl<'a> Way<'a> {
         message.route().map_or(self.queue, |route| &route.key)
     }
 
-    /// Returns a message with the headers that lead it along the way.
-    pub(crate) fn direct(&self, message: &Message) -> Message {
+    /// Returns a message with the headers that route it along this path.
+    pub(crate) fn add_headers(&self, message: &Message) -> Message {
         let mut headers = message.headers().clone();
         headers.insert(FROM, message.route().map_or("", |route| &route.exchange));
         if !self.delay.is_zero() {
@@ -183,10 +199,85 @@ impl<'a> Way<'a> {
     fn back(&self) -> String {
         Group::Usual.name(self.queue, BACK)
     }
+
+    /// Returns the parts in the order of their declaration. A missing queue fails the first, and so gets no wait queues.
+    fn parts(&self) -> impl Iterator<Item = Part> {
+        let group = self.group;
+        let first = if self.is_temporary() { Part::Destination } else { Part::Back };
+        let queues = self.delays.iter().map(move |&delay| Part::Queue(group, delay));
+        let links = self.delays.array_windows().map(move |&[from, to]| Part::Link { group, from, to });
+        [first].into_iter().chain(queues).chain(links)
+    }
+
+    /// Returns the objects of a part, in the order of their declaration.
+    fn objects(&self, part: Part) -> Vec<Object> {
+        match part {
+            Part::Destination => Vec::new(),
+            Part::Back => {
+                vec![Object::Exchange(strict(ExchangeSpec::fanout(self.back()))), self.back_binding()]
+            }
+            Part::Queue(Group::Temporary(_), delay) => vec![Object::Queue(self.temporary_queue(delay))],
+            Part::Queue(_, delay) => {
+                let exit = ExchangeSpec::headers(self.name(delay)).internal(true);
+                vec![
+                    // The exchanges come first, because `delete_queue` and the tools find a wait queue by them.
+                    Object::Exchange(strict(ExchangeSpec::headers(self.name(ENTRANCE)))),
+                    Object::Exchange(exit.alternate_exchange(self.back())),
+                    Object::Queue(self.lasting_queue(delay)),
+                    self.link(None, delay),
+                ]
+            }
+            Part::Link { from, to, .. } => vec![self.link(Some(from), to)],
+        }
+    }
+
+    fn back_binding(&self) -> Object {
+        Object::Binding(BindingSpec::queue(self.queue, self.back(), ""))
+    }
+
+    fn format_7_back(&self) -> String {
+        Group::Usual.format_7_name(self.queue, BACK)
+    }
+
+    /// Returns the objects through which the wait queues of stored format 7 reach the queue.
+    fn format_7_back_objects(&self) -> [Object; 2] {
+        let name = self.format_7_back();
+        [
+            Object::Exchange(strict(ExchangeSpec::fanout(&name)).auto_delete(true)),
+            Object::Binding(BindingSpec::queue(self.queue, name, "")),
+        ]
+    }
+
+    fn name(&self, label: impl std::fmt::Display) -> String {
+        self.group.name(self.queue, label)
+    }
+
+    /// It has no consumers, so it needs no delivery limit.
+    fn lasting_queue(&self, delay: Delay) -> QueueSpec {
+        let queue = QueueSpec::quorum(self.name(delay))
+            .argument("x-message-ttl", delay.millis as i64)
+            .argument(DEAD_LETTER_EXCHANGE, self.name(delay));
+        AT_LEAST_ONCE.into_iter().fold(queue, |queue, (name, value)| queue.argument(name, value))
+    }
+
+    /// A quorum queue would not count a declaration as a use, and an exchange would stay behind.
+    fn temporary_queue(&self, delay: Delay) -> QueueSpec {
+        QueueSpec::classic(self.name(delay))
+            .argument("x-expires", (delay.millis + UNUSED) as i64)
+            .argument("x-message-ttl", delay.millis as i64)
+            .dead_letter_exchange("")
+            .dead_letter_routing_key(self.queue)
+    }
+
+    fn link(&self, from: Option<Delay>, to: Delay) -> Object {
+        let exchange = from.map_or_else(|| self.name(ENTRANCE), |from| self.name(from));
+        let binding = BindingSpec::queue(self.name(to), exchange, "");
+        Object::Binding(binding.argument("x-match", "all").argument(header_after(from), to.to_string()))
+    }
 }
 
 /// The names that a group of wait queues can have.
-pub(crate) struct Possible {
+pub(crate) struct CandidateNames {
     /// If this exchange is missing, so are the queues.
     pub(crate) entrance: String,
     /// Longest delay first. Each has an exchange of the same name.
@@ -197,7 +288,7 @@ pub(crate) struct Possible {
 
 /// Returns the names of all groups. AMQP lists nothing, so a driver asks for each name. Temporary wait queues expire by
 /// themselves, and are left out.
-pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = Possible> {
+pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = CandidateNames> {
     let formats = Group::LASTING.into_iter().flat_map(|group| [(group, false), (group, true)]);
     formats.map(move |(group, is_format_7)| {
         let name = |label: &dyn std::fmt::Display| match is_format_7 {
@@ -205,25 +296,25 @@ pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = Possible
             false => group.name(queue, label),
         };
         let queues = Delay::all().iter().map(|delay| name(delay)).collect();
-        Possible { entrance: name(&ENTRANCE), queues, is_auto_delete: is_format_7 }
+        CandidateNames { entrance: name(&ENTRANCE), queues, is_auto_delete: is_format_7 }
     })
 }
 
 /// The wait queues of a queue, and the exchanges that can stay behind them.
-pub(crate) struct Found {
+pub(crate) struct FoundWaitQueues {
     pub(crate) queues: Vec<String>,
     /// In the order of their deletion, so that a deletion that was interrupted can find the rest.
     pub(crate) exchanges: Vec<String>,
 }
 
-impl Found {
+impl FoundWaitQueues {
     pub(crate) fn new(queue: &str) -> Self {
-        let back = Some(Way::back_to(queue).back()).filter(|name| name.len() <= LONGEST_NAME);
+        let back = Some(DelayPath::back_to(queue).back()).filter(|name| name.len() <= LONGEST_NAME);
         Self { queues: Vec::new(), exchanges: Vec::from_iter(back) }
     }
 
     /// Adds a group whose entrance exists, with those of its queues that do.
-    pub(crate) fn add(&mut self, group: Possible, queues: Vec<String>) {
+    pub(crate) fn add(&mut self, group: CandidateNames, queues: Vec<String>) {
         self.queues.extend(queues);
         if !group.is_auto_delete {
             let names = group.queues.into_iter().chain([group.entrance]);
@@ -237,7 +328,7 @@ fn header_after(previous: Option<Delay>) -> String {
     previous.map_or_else(|| NEXT.to_owned(), |delay| format!("{NEXT}-{delay}"))
 }
 
-/// Returns the rest of the delay of a message that has left its way too early. A policy can shorten the TTL of a wait
+/// Returns the rest of the delay of a message that has left its delay path too early. A policy can shorten the TTL of a wait
 /// queue, and a message skips one that was deleted.
 pub(super) fn rest_of_delay(headers: &Headers, now: SystemTime) -> Option<Duration> {
     let read = |name| u64::try_from(headers.get(name)?.as_i64()?).ok().map(Duration::from_millis);
@@ -246,8 +337,8 @@ pub(super) fn rest_of_delay(headers: &Headers, now: SystemTime) -> Option<Durati
     Some(read(DELAY)?.saturating_sub(waited)).filter(|rest| *rest > CLOCK_SKEW)
 }
 
-/// Removes the headers of a way. Returns the original exchange, if the message has taken one.
-pub(super) fn take_directions(headers: &mut Headers) -> Option<String> {
+/// Removes the headers of a delay path. Returns the original exchange, if the message has taken one.
+pub(super) fn take_path_headers(headers: &mut Headers) -> Option<String> {
     let HeaderValue::Text(exchange) = headers.remove(FROM)? else { return None };
     for name in Vec::from_iter(headers.names().filter(|name| name.starts_with(NEXT)).map(str::to_owned)) {
         headers.remove(&name);
@@ -255,8 +346,8 @@ pub(super) fn take_directions(headers: &mut Headers) -> Option<String> {
     Some(exchange)
 }
 
-/// Returns true for the name of an exchange on a way.
-pub(super) fn is_on_a_way(exchange: &str) -> bool {
+/// Returns true for the name of an exchange on a delay path.
+pub(super) fn is_path_exchange(exchange: &str) -> bool {
     split_name(exchange).is_some_and(|(_, label)| [ENTRANCE, BACK].contains(&label) || Delay::is_label(label))
 }
 
@@ -274,25 +365,35 @@ fn split_name(name: &str) -> Option<(&str, &str)> {
     Some((queue, rest.split_once('.').map_or(rest, |(_group, label)| label)))
 }
 
+/// Makes an exchange its own alternate one. One from a policy would take the messages for which a binding is missing, and
+/// the broker would confirm them.
+fn strict(exchange: ExchangeSpec) -> ExchangeSpec {
+    let name = exchange.name.clone();
+    exchange.alternate_exchange(name)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{Duration, Group, Message, Way, destination_of, is_on_a_way, rest_of_delay, take_directions};
+    use super::{
+        DelayPath, Duration, Group, Message, destination_of, is_path_exchange, rest_of_delay,
+        take_path_headers,
+    };
     use crate::clock::{Clock, SystemClock};
     use crate::message::Route;
 
     #[test]
-    fn a_message_has_its_directions_only_on_its_way() {
+    fn a_message_has_the_path_headers_only_until_it_arrives() {
         let message = Message::new("").with_header("own", 1).with_route(Route::new("shop", "order.paid"));
-        let way = Way::new("q", Duration::from_secs(33), Group::Usual);
+        let path = DelayPath::new("q", Duration::from_secs(33), Group::Usual);
         assert_eq!(
-            [&*way.exchange().unwrap(), &way.first_stop(), way.key(&message)],
+            [&*path.exchange().unwrap(), &path.first_hop(), path.key(&message)],
             ["q.wait.v2.in", "q.wait.v2.32s", "order.paid"]
         );
 
-        let mut headers = way.direct(&message).headers().clone();
+        let mut headers = path.add_headers(&message).headers().clone();
         let next = ["windlass-wait", "windlass-wait-32s", "windlass-wait-1s"];
         assert_eq!(next.map(|name| headers.get(name).unwrap().as_str().unwrap()), ["32s", "1s", "back"]);
-        assert_eq!(take_directions(&mut headers).as_deref(), Some("shop"));
+        assert_eq!(take_path_headers(&mut headers).as_deref(), Some("shop"));
         assert_eq!(&headers, message.headers());
     }
 
@@ -300,20 +401,26 @@ mod tests {
     fn a_message_that_is_early_has_at_most_its_whole_delay_left() {
         const HOUR: Duration = Duration::from_secs(3_600);
         let before = SystemClock.wall();
-        let message = Way::new("q", HOUR, Group::Usual).direct(&Message::new(""));
+        let message = DelayPath::new("q", HOUR, Group::Usual).add_headers(&Message::new(""));
         let rest = |now| rest_of_delay(message.headers(), now);
         assert_eq!([before - HOUR, SystemClock.wall() + HOUR].map(rest), [Some(HOUR), None]);
         assert!(rest(SystemClock.wall() + HOUR / 2).is_some_and(|rest| rest <= HOUR / 2));
-        assert_eq!(rest_of_delay(Way::back_to("q").direct(&Message::new("")).headers(), before), None);
+        assert_eq!(
+            rest_of_delay(DelayPath::back_to("q").add_headers(&Message::new("")).headers(), before),
+            None
+        );
     }
 
     #[test]
     fn names_lead_back_to_their_queue() {
         for group in [Group::Usual, Group::HighPriority, Group::Temporary(3)] {
-            let way = Way::new("a.wait.b", Duration::from_millis(500), group);
-            assert_eq!(destination_of(&way.first_stop()), Some("a.wait.b"));
+            let path = DelayPath::new("a.wait.b", Duration::from_millis(500), group);
+            assert_eq!(destination_of(&path.first_hop()), Some("a.wait.b"));
             assert!(
-                [way.first_stop(), way.back()].iter().chain(&way.exchange()).all(|name| is_on_a_way(name))
+                [path.first_hop(), path.back()]
+                    .iter()
+                    .chain(&path.exchange())
+                    .all(|name| is_path_exchange(name))
             );
         }
         assert_eq!(["q.wait.1000", "q.wait.1s", "q.wait.high.1s"].map(destination_of), [Some("q"); 3]);

@@ -8,7 +8,6 @@ mod delivery_limit;
 mod extent;
 mod history;
 pub(super) mod late_returns;
-mod priority;
 pub(super) mod priority_guard;
 mod properties;
 pub(super) mod pushed;
@@ -23,18 +22,15 @@ pub(crate) use self::attempts::{ANNOTATION, owner_header};
 pub(crate) use self::attempts::{ATTEMPT, UNSETTLED, count_headers, counted_for, take_counts};
 pub(crate) use self::count::{Counter, Depth, count_reliably};
 pub(crate) use self::delivery_limit::has_exceeded_limit;
-pub(crate) use self::extent::Extent;
+pub(crate) use self::extent::ScanRange;
 pub(crate) use self::history::{Death, add_history, route_headers};
 use self::history::{EXCHANGE, ROUTING_KEY};
-pub(crate) use self::priority::published_priority;
+pub(crate) use self::properties::published_priority;
 pub(crate) use self::properties::{caveats, expiration_millis, publish_time, withheld_headers};
-pub(crate) use self::requeued::{REQUEUED_OUT_OF_ORDER, STEP_LIMIT, take_requeued};
+pub(crate) use self::requeued::{REQUEUED_OUT_OF_ORDER, STEP_TIMEOUT, take_requeued};
 use crate::codec::queue::dead_letter_queue;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
-
-/// The longest name of an exchange or a queue, in bytes.
-pub(super) const LONGEST_NAME: usize = 255;
 
 /// The queue from which a message is received.
 #[derive(Clone, Copy)]

@@ -1,8 +1,10 @@
-//! The methods of [`Broker`](crate::Broker).
+//! Implements [`Backend`] and [`Tools`] over AMQP 1.0. Each management call opens its own connection, and each source
+//! has one.
 
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, join};
+use tokio::sync::watch;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::binder::Binder;
@@ -12,14 +14,11 @@ use super::connection::{LOG, Server};
 use super::declarer::Declarer;
 use super::driver::Amqp10Driver;
 use super::errors::is_forbidden;
-use super::exclusive::{self, Claims, Exclusive};
-use super::in_order::InOrder;
+use super::exclusive::{self, Claims, Exclusive, TopicExchange};
 use super::management::{Exchange, Management};
 use super::publisher::Publisher;
-use super::sorting::Arguments;
 use super::subscription::{Subscription, Usage};
-use super::topic::TopicExchange;
-use super::wait_queues::{self, Home};
+use super::wait_queues::{self, TargetQueue};
 use crate::broker::QueueStats;
 use crate::broker::backend::{
     Backend, Binding, BrokerFacts, Publish, Purpose, Routed, Survey, Tools, View, Visitor,
@@ -28,13 +27,15 @@ use crate::broker::topology::BindingSpec;
 use crate::broker::topology::standard::standard_queue;
 use crate::clock::SystemClock;
 use crate::codec::queue::dead_letter_queue;
-use crate::drivers::rabbitmq::delay::{Found, Way, WayBuilder};
+use crate::drivers::rabbitmq::delay::{DelayPath, DelayPathBuilder, FoundWaitQueues};
+use crate::drivers::rabbitmq::facts::keyed;
+use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::restore::lock::Locking;
 use crate::drivers::rabbitmq::restore::{Restorer, log_notices};
 use crate::drivers::rabbitmq::rules::declaration::{
     DeadLetterTarget, Declaration, purpose_of, stream_refused,
 };
-use crate::drivers::rabbitmq::rules::priority_guard::{PriorityGuard, needs_guard};
+use crate::drivers::rabbitmq::rules::priority_guard::{PriorityFacts, PriorityGuard, needs_guard};
 use crate::drivers::rabbitmq::rules::refuse_reserved_name;
 use crate::drivers::rabbitmq::rules::risks::note_missing_defaults;
 use crate::drivers::shared::facts::BrokerKind;
@@ -42,15 +43,15 @@ use crate::drivers::shared::open_source;
 use crate::drivers::shared::publishing::gate::OnOutage;
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
-use crate::source::{MessageSource, SourceOptions};
+use crate::message::{Headers, Message};
+use crate::source::{Delivery, MessageSource, Nack, Prefetch, Receipt, SourceOptions, SourceState};
 
 pub(super) struct Amqp10Backend {
     server: Arc<Server>,
     publisher: Arc<Publisher>,
     claims: Arc<Claims>,
     restorer: Arc<Restorer>,
-    ways: Arc<WayBuilder>,
+    delay_paths: Arc<DelayPathBuilder>,
     priorities: PriorityGuard<Arguments>,
     /// Also finishes wait queues.
     restorer_task: Arc<AbortOnDropHandle<()>>,
@@ -65,8 +66,8 @@ impl Amqp10Backend {
         let claims = Arc::default();
         let declarer = Arc::new(Declarer { server: Arc::clone(&server), claims: Arc::clone(&claims) });
         let restorer = Arc::new(Restorer::new(declarer, Arc::clone(&server.dialer), log_notices!(LOG)));
-        let ways = Arc::default();
-        let finish = wait_queues::finish(Arc::clone(&ways), Arc::clone(&server), Arc::clone(&claims));
+        let delay_paths = Arc::default();
+        let finish = wait_queues::finish(Arc::clone(&delay_paths), Arc::clone(&server), Arc::clone(&claims));
         let restore = join(Arc::clone(&restorer).run(), finish).map(drop);
         let restorer_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(restore)));
         Self {
@@ -75,7 +76,7 @@ impl Amqp10Backend {
             publisher,
             claims,
             restorer,
-            ways,
+            delay_paths,
             restorer_task,
             closing: TaskTracker::new(),
         }
@@ -96,7 +97,7 @@ impl Amqp10Backend {
             has_claimed: false.into(),
             exchange: TopicExchange::default(),
             restorer: Arc::clone(&self.restorer),
-            ways: Arc::clone(&self.ways),
+            delay_paths: Arc::clone(&self.delay_paths),
             _restorer_task: Arc::clone(&self.restorer_task),
             registration: None.into(),
             closing: if purpose == Usage::Browse { self.closing.clone() } else { TaskTracker::new() },
@@ -109,18 +110,21 @@ impl Amqp10Backend {
     }
 
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
-        if !message.is_copy() || !Way::is_needed(queue, &message) {
+        if !message.is_copy() || !DelayPath::is_needed(queue, &message) {
             return self.publisher.publish(queue, &message).await;
         }
-        let (home, way) =
-            (Home { server: &self.server, queue, owner: self.claims.slot(queue) }, Way::back_to(queue));
-        Box::pin(home.send(&self.ways, &self.publisher, queue, &way, &message, OnOutage::Wait)).await
+        let (target, path) = (
+            TargetQueue { server: &self.server, queue, owner: self.claims.slot(queue) },
+            DelayPath::back_to(queue),
+        );
+        Box::pin(target.send(&self.delay_paths, &self.publisher, queue, &path, &message, OnOutage::Wait))
+            .await
     }
 
     async fn open_exclusive(&self, name: &str, exclusive: Exclusive) -> Result<Arc<dyn MessageSource>> {
         let view = View { queue: name, options: &SourceOptions::default() };
         let driver = self.driver(self.subscription(view, Usage::Own(exclusive)));
-        driver.occupy().await?;
+        driver.create_and_consume().await?;
         open_source(driver).await
     }
 }
@@ -148,10 +152,10 @@ impl Backend for Amqp10Backend {
             if !needs_guard(queue, &message) {
                 return self.send(queue, message).await;
             }
-            let look =
+            let inspect =
                 |previous: Option<_>| Box::pin(Arguments::find(&self.server, queue, previous.is_none()));
-            let (limit, send) = (self.server.options.publish_limit, |message| self.send(queue, message));
-            Box::pin(self.priorities.publish(queue, message, limit, look, send)).await
+            let (limit, send) = (self.server.options.publish_timeout, |message| self.send(queue, message));
+            Box::pin(self.priorities.publish(queue, message, limit, inspect, send)).await
         })
     }
 
@@ -173,7 +177,7 @@ impl Backend for Amqp10Backend {
                         found.check_type(&SourceOptions::default())?;
                         note_missing_defaults(&standard_queue(name), &found.declaration.arguments);
                         let own_settings = found.declaration.own_settings(name);
-                        self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
+                        self.restorer.with_record(|record| record.calls().add_queue(name, own_settings));
                     }
                     Err(error) if is_forbidden(&error) && node.exists(name).await? => {}
                     Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::NotFound => {
@@ -185,7 +189,7 @@ impl Backend for Amqp10Backend {
             for name in missing {
                 let settings = standard_queue(name);
                 let own_settings = node.declare(&settings).await?.then_some(settings);
-                self.restorer.with_record(|record| record.calls.add_queue(name, own_settings));
+                self.restorer.with_record(|record| record.calls().add_queue(name, own_settings));
             }
             node.release_lock().await;
             Ok(())
@@ -213,7 +217,7 @@ impl Backend for Amqp10Backend {
             // A missing exchange would end the session that holds the lock.
             let waits = match wait_queues::find(&mut self.manage("delete queue"), queue).await {
                 // The broker shows them only to a user who may use them.
-                Err(error) if is_forbidden(&error) => Found::new(queue),
+                Err(error) if is_forbidden(&error) => FoundWaitQueues::new(queue),
                 found => found?,
             };
             // Their messages would reach the next queue of this name.
@@ -270,8 +274,9 @@ impl Backend for Amqp10Backend {
         Box::pin(async move {
             let mut binder = Binder { node: &mut self.manage("bind"), queue, claim: self.claims.slot(queue) };
             let declared = binder.bind(exchange, pattern).await?;
-            self.restorer.with_record(|record| record.calls.add_binding(queue, exchange, pattern));
-            let is_known = self.restorer.with_record(|record| record.calls.owns_exchange(exchange).is_some());
+            self.restorer.with_record(|record| record.calls().add_binding(queue, exchange, pattern));
+            let is_known =
+                self.restorer.with_record(|record| record.calls().owns_exchange(exchange).is_some());
             let found = match declared {
                 Some(found) => found,
                 // Asks once, because the broker logs each conflict and each refusal.
@@ -279,7 +284,7 @@ impl Backend for Amqp10Backend {
                 None => binder.node.declare_exchange(exchange, "topic").await?,
             };
             self.restorer
-                .with_record(|record| record.calls.add_exchange(exchange, matches!(found, Exchange::Own)));
+                .with_record(|record| record.calls().add_exchange(exchange, matches!(found, Exchange::Own)));
             Ok(())
         })
     }
@@ -370,5 +375,92 @@ impl Tools for Amqp10Backend {
                 `dead_letter_queue` to that queue";
             Err(Error::new(ErrorKind::Invalid, "find queue").with_message(text).with_context("queue", queue))
         })
+    }
+}
+
+/// Keeps the order of a queue with a single active consumer, by making the prefetch always
+/// [ordered](Prefetch::ordered). No other consumer could take the messages that the source would requeue, and later
+/// ones would overtake them.
+pub(super) struct InOrder<S>(S);
+
+impl<S: MessageSource> InOrder<S> {
+    pub(super) fn new(source: S) -> Self {
+        source.set_prefetch(Prefetch::default().with_ordered(true));
+        Self(source)
+    }
+}
+
+impl<S: MessageSource> MessageSource for InOrder<S> {
+    fn inner_source(&self) -> Option<&dyn MessageSource> {
+        Some(&self.0)
+    }
+
+    fn set_prefetch(&self, limits: Prefetch) -> bool {
+        self.0.set_prefetch(limits.with_ordered(true))
+    }
+
+    fn receive(&self) -> BoxFuture<'_, Result<Delivery>> {
+        self.0.receive()
+    }
+
+    fn receive_batch(&self, max: usize) -> BoxFuture<'_, Result<Vec<Delivery>>> {
+        self.0.receive_batch(max)
+    }
+
+    fn watched_state(&self) -> Option<&watch::Sender<SourceState>> {
+        self.0.watched_state()
+    }
+
+    fn ack(&self, receipt: Receipt) -> BoxFuture<'static, Result<()>> {
+        self.0.ack(receipt)
+    }
+
+    fn ack_batch(&self, receipts: Vec<Receipt>) -> BoxFuture<'static, Vec<Result<()>>> {
+        self.0.ack_batch(receipts)
+    }
+
+    fn nack(&self, receipt: Receipt, nack: Nack) -> BoxFuture<'static, Result<()>> {
+        self.0.nack(receipt, nack)
+    }
+
+    fn release_with(&self, receipts: Vec<Receipt>) -> BoxFuture<'_, Result<()>> {
+        self.0.release_with(receipts)
+    }
+}
+
+/// The arguments of a queue, which tell the [`PriorityGuard`] how it treats priorities. `None` if the user has no
+/// permission for the queue.
+pub(super) struct Arguments(Option<Headers>);
+
+impl Arguments {
+    pub(super) async fn find(server: &Server, queue: &str, is_first_inspection: bool) -> Result<Self> {
+        match Management::new(server, "publish").describe(queue).await {
+            Err(error) if is_forbidden(&error) => {
+                if is_first_inspection {
+                    tracing::info!(
+                        target: LOG, queue,
+                        "cannot check whether the queue honours priorities, because its arguments are hidden from \
+                         this user; publishing them unchecked"
+                    );
+                }
+                Ok(Self(None))
+            }
+            found => Ok(Self(Some(found?.declaration.arguments))),
+        }
+    }
+}
+
+impl PriorityFacts for Arguments {
+    fn levels(&self) -> Option<Levels> {
+        // This driver connects to no release before 4.3.
+        self.0.as_ref().map(|arguments| Levels::of(arguments, None))
+    }
+
+    fn is_keyed(&self) -> bool {
+        self.0.as_ref().is_some_and(|arguments| keyed::obstacle(arguments).is_none())
+    }
+
+    fn is_hidden(&self) -> bool {
+        self.0.is_none()
     }
 }

@@ -1,12 +1,14 @@
-//! Adds and removes the bindings of one queue.
+//! Adds and removes the bindings of one queue, through the management node.
+//!
+//! A claimed queue is exclusive to the connection of its source, so its requests are repeated on that connection.
 
 use std::sync::Arc;
 
 use fe2o3_amqp::types::primitives::Value;
 
+use super::link::Slot;
 use super::management::{Exchange, Management};
 use super::names;
-use super::receiver::Slot;
 use super::request::{Request, Response, arguments, map};
 use crate::broker::topology::BindingSpec;
 use crate::error::{Error, ErrorKind, Result};

@@ -1,10 +1,16 @@
-//! Fetches and settles the messages of one queue.
+//! Implements [`Driver`] for one queue over AMQP 1.0, on a [`Link`] that reconnects when it is needed.
+//!
+//! A quorum queue delays a retry itself, and usually moves a dead letter: the outcome `Modified` tells it to, and
+//! carries the changed headers as annotations. Otherwise, as for an exclusive queue, a copy is published, and the
+//! original is accepted only after its confirmation.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Released};
+use fe2o3_amqp::types::definitions::Fields;
+use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, Modified, Released};
+use fe2o3_amqp::types::primitives::{Symbol, Value};
 use futures::future::join_all;
 use tokio::sync::{Mutex, OnceCell};
 
@@ -12,25 +18,27 @@ use super::checks::check_target;
 use super::connection::{LOG, from_queue};
 use super::errors::in_alarm;
 use super::exclusive::{self, Exclusive};
-use super::link::{Link, Token};
+use super::link::{Link, Slot, Token};
 use super::management::Management;
 use super::publisher::Publisher;
-use super::receiver::Receiver;
-use super::subscription::{Subscription, Usage};
-use super::wait_queues::Home;
-use super::{names, outcome, release, retention, retry_marker, spent};
+use super::subscription::{Receiver, Subscription, Usage};
+use super::wait_queues::TargetQueue;
+use super::{names, retry_marker};
 use crate::broker::backend::View;
 use crate::broker::topology::standard::standard_queue;
 use crate::broker::topology::subscriber_stem;
-use crate::clock::{Clock, SystemClock};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, within};
 use crate::codec::queue::missing;
-use crate::drivers::rabbitmq::delay::{Group, Way, WayBuilder};
+use crate::drivers::rabbitmq::delay::{DelayPath, DelayPathBuilder, Group};
 use crate::drivers::rabbitmq::facts::keyed;
 use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
 use crate::drivers::rabbitmq::rules::declaration::Declaration;
-use crate::drivers::rabbitmq::rules::late_returns::out_of_order;
-use crate::drivers::rabbitmq::rules::{self, counted_for, unanswered};
+use crate::drivers::rabbitmq::rules::late_returns::{DELIVERY_TIME, out_of_order};
+use crate::drivers::rabbitmq::rules::{
+    self, ANNOTATION, ATTEMPT, REQUEUED_OUT_OF_ORDER, STEP_TIMEOUT, UNSETTLED, counted_for, owner_header,
+    take_requeued, unanswered,
+};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::publishing::gate::OnOutage;
@@ -38,8 +46,8 @@ use crate::engine::{
     Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SortedQueue, SourceFacts,
 };
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
-use crate::message::Message;
-use crate::source::{Capabilities, Destination, KeyFacts, RetryLimits};
+use crate::message::{HeaderValue, Message};
+use crate::source::{Capabilities, DeadLetter, Destination, KeyFacts, Prefetch, RetryLimits};
 
 pub(super) struct Amqp10Driver {
     subscription: Arc<Subscription>,
@@ -70,7 +78,7 @@ impl Amqp10Driver {
     }
 
     /// Creates an exclusive queue at once, so that the caller gets the error.
-    pub(super) async fn occupy(&self) -> Result<()> {
+    pub(super) async fn create_and_consume(&self) -> Result<()> {
         // The errors of a connect count as transient, but a missing permission or a name that is in use will last.
         self.receiver.get().await.map(drop).map_err(|error| {
             let lasts = error.is_for_missing_permission()
@@ -116,8 +124,8 @@ impl Amqp10Driver {
         Ok(receiver)
     }
 
-    async fn replace_spent(&self, receiver: &Receiver) -> Result<()> {
-        spent::replace(&self.subscription.queue, &receiver.slot, &self.publisher).await
+    async fn replace_over_limit(&self, receiver: &Receiver) -> Result<()> {
+        replace_over_limit_letters(&self.subscription.queue, &receiver.slot, &self.publisher).await
     }
 
     /// Closes the link, and deletes an exclusive queue.
@@ -125,9 +133,11 @@ impl Amqp10Driver {
         let (session, Subscription { server, purpose, queue, .. }) =
             (link.close().await?, &*self.subscription);
         if *purpose == Usage::Own(Exclusive::Claim)
-            && let Err(error) =
-                Box::pin(WayBuilder::release_claim(queue, Home { server, queue, owner: None }.commands()))
-                    .await
+            && let Err(error) = Box::pin(DelayPathBuilder::release_claim(
+                queue,
+                TargetQueue { server, queue, owner: None }.commands(),
+            ))
+            .await
         {
             tracing::debug!(
                 target: LOG, queue, error = %Escaped(Chain(&error)),
@@ -145,13 +155,13 @@ impl Amqp10Driver {
 }
 
 /// The settlement of a batch. Its dead letters share their requests to the broker.
-struct Settling<'a> {
+struct Settlement<'a> {
     driver: &'a Amqp10Driver,
     receiver: &'a Receiver,
     is_moved: OnceCell<Result<bool>>,
 }
 
-impl Settling<'_> {
+impl Settlement<'_> {
     async fn settle(&self, token: &Token, action: &Action) -> Result<()> {
         let outcome: DeliveryState = match action {
             _ if token.has_lost_its_link() => return Err(Error::new(ErrorKind::Stale, "settle")),
@@ -167,7 +177,7 @@ impl Settling<'_> {
                     self.check_delays()?;
                     let Subscription { queue, checks, .. } = &*self.driver.subscription;
                     checks.warn_if_retry_expires(queue, message);
-                    outcome::retry(token, queue, message, *delay).into()
+                    retry_outcome(token, queue, message, *delay).into()
                 }
             },
             // This future is large.
@@ -213,21 +223,25 @@ impl Settling<'_> {
         let name = &subscription.queue;
         let queue = self.receiver.description.get().map_or(name, |description| &description.name);
         let copy = &counted_for(&message.clone().with_unsettled_deliveries(0), queue);
-        let stored = if delay.is_zero() && !Way::is_needed(queue, copy) {
+        let stored = if delay.is_zero() && !DelayPath::is_needed(queue, copy) {
             publisher.publish_for(name, &names::queue(queue), copy, OnOutage::Fail).await
         } else {
             let group = if exclusive == Exclusive::Subscriber { Group::Temporary(0) } else { Group::Usual };
-            let home =
-                Home { server: &subscription.server, queue, owner: Some(Arc::clone(&self.receiver.slot)) };
-            home.send(
-                &subscription.ways,
-                publisher,
-                name,
-                &Way::new(queue, delay, group),
-                copy,
-                OnOutage::Fail,
-            )
-            .await
+            let target = TargetQueue {
+                server: &subscription.server,
+                queue,
+                owner: Some(Arc::clone(&self.receiver.slot)),
+            };
+            target
+                .send(
+                    &subscription.delay_paths,
+                    publisher,
+                    name,
+                    &DelayPath::new(queue, delay, group),
+                    copy,
+                    OnOutage::Fail,
+                )
+                .await
         };
         match stored {
             // A requeue would repeat this attempt for ever.
@@ -242,7 +256,7 @@ impl Settling<'_> {
         if !self.receiver.slot.with(|link| link.read_arrived().map(|()| link.holds(token)))? {
             return Err(Error::new(ErrorKind::Stale, "settle"));
         }
-        // The copy would wait for its time limit, and hold up the messages that could end the alarm.
+        // The copy would wait for its timeout, and hold up the messages that could end the alarm.
         if self.receiver.slot.with(|link| Ok(link.is_blocked()))? {
             return Err(in_alarm(operation));
         }
@@ -252,7 +266,7 @@ impl Settling<'_> {
     /// Returns the outcome for a dead letter. Publishes a copy first, unless the broker moves it.
     async fn dead_letter(&self, token: &Token, message: &Message) -> Result<DeliveryState> {
         if self.is_moved.get_or_init(|| self.prepare_moves()).await.clone()? {
-            return Ok(outcome::dead_letter(token, message).into());
+            return Ok(dead_letter_outcome(token, message).into());
         }
         if token.returned.is_none() {
             return Err(unreadable("dead-letter"));
@@ -394,7 +408,7 @@ impl Driver for Amqp10Driver {
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let receiver = self.connected("receive")?;
-        self.replace_spent(&receiver).await?;
+        self.replace_over_limit(&receiver).await?;
         let has_late_returns = receiver.slot.with(|link| {
             link.read_arrived()?;
             Ok(link.late_returns.is_found())
@@ -408,7 +422,7 @@ impl Driver for Amqp10Driver {
             (messages, _) if matches!(self.subscription.purpose, Usage::Own(_)) => Ok(messages),
             (messages, _) => {
                 let (queue_ttl, now) = (self.subscription.checks.queue_ttl(), SystemClock.wall());
-                let add_retention = |(message, token)| (retention::add(message, queue_ttl, now), token);
+                let add_retention = |(message, token)| (with_queue_ttl(message, queue_ttl, now), token);
                 Ok(messages.into_iter().map(add_retention).collect())
             }
         }
@@ -426,8 +440,8 @@ impl Driver for Amqp10Driver {
             receiver.slot.flush_soon();
             return results;
         }
-        let settling = Settling { driver: self, receiver, is_moved: OnceCell::new() };
-        Ok(join_all(batch.iter().map(|(token, action)| settling.settle(token, action))).await)
+        let settlement = Settlement { driver: self, receiver, is_moved: OnceCell::new() };
+        Ok(join_all(batch.iter().map(|(token, action)| settlement.settle(token, action))).await)
     }
 
     async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
@@ -470,11 +484,11 @@ impl Driver for Amqp10Driver {
         };
         slot.flush()?;
         if surplus.is_some() {
-            // Messages may still be on their way.
+            // Messages may still be in transit.
             from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
         }
         if count == 0 && limits.ordered {
-            return release::keep_order(&self.subscription, slot, limits).await;
+            return keep_order(&self.subscription, slot, limits).await;
         }
         let Some(keep) = surplus.filter(|_| count > 0 && !limits.ordered) else {
             return Ok(()); // `flush` requeues the surplus, after the older messages
@@ -490,7 +504,7 @@ impl Driver for Amqp10Driver {
         if slot.lock().as_ref().is_none_or(|link| link.credit > 0) {
             return Ok(());
         }
-        self.replace_spent(receiver).await?;
+        self.replace_over_limit(receiver).await?;
         slot.set_released(false); // keeps the link open for the reply
         slot.with(|link| link.queue_release(0))?;
         slot.flush()?;
@@ -507,7 +521,7 @@ impl Driver for Amqp10Driver {
         let receiver = self.receiver.close();
         if let Some(receiver) = &receiver {
             // This fails only if the link has ended, and its messages have returned.
-            let _ = self.replace_spent(receiver).await;
+            let _ = self.replace_over_limit(receiver).await;
         }
         drop(self.subscription.registration.lock().take());
         if self.subscription.purpose == Usage::Own(Exclusive::Claim) {
@@ -522,4 +536,150 @@ impl Driver for Amqp10Driver {
         self.subscription.closing.wait().await;
         closed
     }
+}
+
+/// Returns the outcome that delivers the message again after a delay, with its new attempt.
+pub(super) fn retry_outcome(token: &Token, queue: &str, message: &Message, delay: Duration) -> Modified {
+    let returned = i64::from(token.returned.unwrap_or(0));
+    let (name, owner) = owner_header(message.attempt().into(), -returned, queue);
+    let counts = [(ATTEMPT, message.attempt().into()), (UNSETTLED, (-returned).into()), (name, owner.into())];
+    let mut annotations = annotations(message, counts);
+    if !delay.is_zero() {
+        let time = SystemClock.wall() + delay.min(LONGEST_WAIT);
+        let time = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+        let time = Value::Long(i64::try_from(time).unwrap_or(i64::MAX));
+        annotations.insert(Symbol::from(DELIVERY_TIME), time);
+    }
+    modified(false, annotations)
+}
+
+/// Returns the outcome that moves the message to the dead-letter queue, with the cause.
+pub(super) fn dead_letter_outcome(token: &Token, message: &Message) -> Modified {
+    // The kind of a message does not change, so an earlier record of it still holds.
+    let outdated = DeadLetter::HEADERS.into_iter().filter(|name| *name != DeadLetter::KIND).chain([ATTEMPT]);
+    let outdated = outdated.map(|name| (name, HeaderValue::from("")));
+    // The dead-letter queue continues the broker's count.
+    let returned = i64::from(token.returned.unwrap_or(0));
+    modified(true, annotations(message, outdated.chain([(UNSETTLED, (-returned).into())])))
+}
+
+fn modified(undeliverable_here: bool, annotations: Fields) -> Modified {
+    Modified {
+        delivery_failed: Some(false),
+        undeliverable_here: Some(undeliverable_here),
+        message_annotations: Some(annotations),
+    }
+}
+
+/// Returns annotations that change the headers of a message in its queue. They set `headers`, and all headers of
+/// `message` that start with `windlass-`.
+fn annotations<'a>(
+    message: &'a Message,
+    headers: impl IntoIterator<Item = (&'a str, HeaderValue)>,
+) -> Fields {
+    // The message stays without an id, so it needs no origin of one.
+    let is_mark = |name: &str| name.starts_with("windlass-") && name != Message::ID_ORIGIN;
+    let marks = message.headers().iter().filter(|(name, _)| is_mark(name));
+    let marks = marks.map(|(name, value)| (name, value.clone()));
+    let annotations = headers.into_iter().chain(marks).filter_map(|(name, value)| {
+        // The broker converts only these types to AMQP 0-9-1.
+        let value = match value {
+            HeaderValue::Text(text) => Value::String(text),
+            HeaderValue::Bool(value) => Value::Bool(value),
+            HeaderValue::Timestamp(seconds) => Value::Long(i64::try_from(seconds).ok()?),
+            value => Value::Long(value.as_i64()?),
+        };
+        Some((Symbol(format!("{ANNOTATION}{name}")), value))
+    });
+    annotations.collect()
+}
+
+/// Prepares an ordered source for requeuing. It takes the messages that an earlier source has requeued, if those of
+/// this one would end up behind them.
+pub(super) async fn keep_order(
+    Subscription { queue, checks, .. }: &Subscription,
+    slot: &Slot,
+    limits: Prefetch,
+) -> Result<()> {
+    // A classic queue requeues each message to its original position.
+    let is_quorum = checks.read(Declaration::is_quorum) == Some(true);
+    if !is_quorum || !slot.lock().as_mut().is_some_and(Link::take_is_among_requeued) {
+        return Ok(());
+    }
+    // Above the limit in bytes, only their numbers are kept.
+    slot.with(|link| link.set_window(0, limits.with_ordered(false)))?;
+    // If the queue delays requeues, taking a further message would delay that one, too.
+    let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);
+    if delays_requeues || !take_requeued(|most| take_step(queue, slot, most)).await? {
+        tracing::warn!(target: LOG, queue, "{REQUEUED_OUT_OF_ORDER}");
+    }
+    Ok(())
+}
+
+/// Takes up to `most` messages. Returns true if further requeued ones may follow.
+async fn take_step(queue: &str, slot: &Slot, most: usize) -> Result<bool> {
+    slot.with(|link| link.queue_credit(most))?;
+    slot.flush()?;
+    within(&SystemClock, STEP_TIMEOUT, slot.wait_until(|link| link.credit == 0)).await.transpose()?;
+    slot.with(|link| link.queue_credit(0))?;
+    slot.flush()?;
+    from_queue("release", queue, slot.wait_until(|link| link.confirmed)).await?;
+    slot.with(|link| Ok(link.take_is_among_requeued()))
+}
+
+/// Sets the time at which the TTL of its queue ends for a message that has just arrived. A retry stays in its queue, so
+/// that TTL keeps running.
+///
+/// The broker does not tell when it has enqueued a message, so the TTL counts from the publisher's timestamp. If the
+/// message should have expired by that, the timestamp is from an earlier time, as after a redrive, and the end is
+/// unknown.
+pub(super) fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now: SystemTime) -> Message {
+    let message = message.with_retention(queue_ttl);
+    if message.deleted_at().is_some_and(|time| time < now) { message.with_retention(None) } else { message }
+}
+
+/// Replaces the [over-limit](super::link::is_over_limit) letters that have arrived with copies. Passes one on if its
+/// copy fails.
+///
+/// The link holds such letters back, so that no release and no caller can requeue one. The source gets their copies
+/// instead.
+pub(super) async fn replace_over_limit_letters(
+    queue: &str,
+    slot: &Slot,
+    publisher: &Publisher,
+) -> Result<()> {
+    let over_limit = slot.with(Link::take_over_limit)?;
+    if over_limit.is_empty() {
+        return Ok(());
+    }
+    let copies =
+        Vec::from_iter(over_limit.iter().map(|(letter, _)| letter.clone().with_unsettled_deliveries(0)));
+    let published = join_all(copies.iter().map(|copy| publisher.publish_copy(queue, copy))).await;
+    if let Some(error) = published.iter().find_map(|result| result.as_ref().err()) {
+        tracing::warn!(
+            target: LOG, queue, error = %Escaped(Chain(error)),
+            "failed to reset the delivery count of dead letters, so the broker drops them if this queue has the \
+             delivery limit that they have exceeded; fix the error, or raise that limit"
+        );
+    }
+    slot.with(|link| {
+        for ((letter, token), result) in over_limit.into_iter().zip(published) {
+            link.end_over_limit(letter, token, result.is_ok());
+        }
+        Ok(())
+    })?;
+    slot.flush()
+}
+
+#[test]
+fn a_message_expires_after_the_ttl_if_its_timestamp_can_be_that_of_its_arrival() {
+    let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+    let deleted_at = |sent: Option<u64>, ttl: Option<u64>| {
+        with_queue_ttl(Message::new("").with_ready_at(sent.map(at)), ttl.map(Duration::from_secs), at(1_000))
+            .deleted_at()
+    };
+    assert_eq!(deleted_at(Some(990), Some(30)), Some(at(1_020)));
+    assert_eq!(deleted_at(Some(990), None), None);
+    assert_eq!(deleted_at(None, Some(60)), None);
+    assert_eq!(deleted_at(Some(900), Some(60)), None);
 }

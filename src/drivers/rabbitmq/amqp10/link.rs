@@ -1,4 +1,8 @@
-//! The state of a link from a queue: its credit, and its unsettled deliveries.
+//! A receiving link: its credit, its unsettled deliveries, and the [`Slot`] through which tasks share it.
+//!
+//! No task owns the socket. Whoever holds the slot's mutex reads the frames that have arrived, and the `queue_` methods
+//! only buffer frames until the next flush. Handle 0 is the link from the queue. Other handles are for management
+//! requests.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -14,28 +18,30 @@ use fe2o3_amqp::types::messaging::annotations::OwnedKey;
 use fe2o3_amqp::types::messaging::{Accepted, DeliveryState, DistributionMode, Released};
 use fe2o3_amqp::types::performatives::{Attach, Disposition, Flow, Transfer};
 use fe2o3_amqp::types::primitives::{Symbol, Value};
-use tokio::sync::oneshot;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
+use tokio_util::task::TaskTracker;
 
-use super::connection::LOG;
+use super::connection::{LOG, report_end, with_timeout};
 use super::decode::decode;
-use super::errors::ended;
+use super::errors::{ended, lost};
 use super::message::read;
 use super::names;
 use super::request::{OpenRequests, Request, Response};
-use super::spent::is_spent;
 use super::wire::{Session, receiving};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::codec::queue::missing;
-use crate::drivers::rabbitmq::rules::ReadFrom;
 use crate::drivers::rabbitmq::rules::declaration::stream_refused;
 use crate::drivers::rabbitmq::rules::late_returns::{DELIVERY_TIME, LateReturns};
 use crate::drivers::rabbitmq::rules::pushed::Pushed;
-use crate::error::{Error, ErrorKind, Result};
+use crate::drivers::rabbitmq::rules::{ReadFrom, has_exceeded_limit};
+use crate::drivers::shared::connecting::dialer::Watch;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter, Prefetch};
 
-/// The time limit for closing. It is long, because the reply follows all messages that are on their way.
-const CLOSE_LIMIT: Duration = Duration::from_secs(20);
+/// The timeout for closing. It is long, because the reply follows all messages that are in transit.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The limit for messages that the broker sends before they are fetched. At most this many arrive in a round trip.
 const MAX_AHEAD: usize = 1_000;
@@ -43,18 +49,27 @@ const MAX_AHEAD: usize = 1_000;
 /// The credit is renewed when one in this many messages is missing. Used credit is idle until a round trip after that.
 const RENEWALS: usize = 8;
 
-/// After this time without a fetch, surplus messages are requeued.
-const LONGEST_SURPLUS: Duration = Duration::from_secs(8);
+/// After this time without a fetch, the surplus is requeued: the arrived messages beyond those that the source wants.
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// After this time without the reply to a heartbeat, the queue counts as unavailable.
-const SILENCE_LIMIT: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Acks wait for this time, so that one write sends many.
+const ACK_DELAY: Duration = Duration::from_millis(1);
+
+/// The longest time between two reads. While all handlers are busy, no call notices that a message was taken back.
+pub(super) const READ_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time between two reads while a request waits for its response.
+const RESPONSE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The longest consumer timeout that a link can ask for, in milliseconds: 49 days.
 const LONGEST_TIMEOUT: u32 = u32::MAX;
 
-/// The way in which a link reads its queue.
+/// The settings with which a link reads its queue.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Reading {
+pub(super) struct LinkOptions {
     pub(super) has_dead_letters: bool,
     /// The milliseconds with which the link replaces the broker's `consumer_timeout`.
     pub(super) own_timeout: Option<i64>,
@@ -76,8 +91,16 @@ impl Token {
     }
 }
 
+/// Returns true for a dead letter that still has the count with which it has exceeded a delivery limit. That of a copy is 0.
+///
+/// The broker can drop such a letter when it is requeued, as `rules/delivery_limit.rs` explains.
+pub(super) fn is_over_limit(letter: &Message, token: &Token) -> bool {
+    token.returned > Some(0) && has_exceeded_limit(letter)
+}
+
 /// A link from a queue, on its own connection.
 pub(super) struct Link {
+    /// Each [`Token`] has a weak reference to this, which ties it to this link.
     alive: Arc<()>,
     queue: String,
     session: Session,
@@ -86,8 +109,8 @@ pub(super) struct Link {
     arrived: Pushed<Token>,
     /// The numbers of the deliveries that were fetched and not settled.
     fetched: HashSet<u32>,
-    /// The [spent](super::spent) letters that have arrived. They count as fetched.
-    spent: Vec<(Message, Token)>,
+    /// The [over-limit](is_over_limit) letters that have arrived, and wait for their copies. They count as fetched.
+    over_limit: Vec<(Message, Token)>,
     /// True from the replacement of such a letter until the next window, which asks for its copy.
     has_replaced: bool,
     /// The time of the last fetch.
@@ -116,8 +139,8 @@ pub(super) struct Link {
 
 impl Link {
     /// Opens a link that gets no messages yet.
-    pub(super) async fn attach(mut session: Session, queue: &str, reading: Reading) -> Result<Self> {
-        let properties = reading.own_timeout.map(|millis| {
+    pub(super) async fn attach(mut session: Session, queue: &str, link_options: LinkOptions) -> Result<Self> {
+        let properties = link_options.own_timeout.map(|millis| {
             let millis = Value::Uint(u32::try_from(millis).unwrap_or(LONGEST_TIMEOUT));
             [(Symbol::from("rabbitmq:consumer-timeout"), millis)].into_iter().collect()
         });
@@ -138,7 +161,7 @@ impl Link {
             requests: OpenRequests::default(),
             arrived: Pushed::new(),
             fetched: HashSet::new(),
-            spent: Vec::new(),
+            over_limit: Vec::new(),
             has_replaced: false,
             fetched_at: SystemClock.now(),
             acked: Vec::new(),
@@ -147,7 +170,7 @@ impl Link {
             credit: 0,
             confirmed: true,
             asked_at: None,
-            reads_dead_letters: reading.has_dead_letters,
+            reads_dead_letters: link_options.has_dead_letters,
             late_returns: LateReturns::default(),
             has_timed_out: false,
             is_among_requeued: false,
@@ -157,18 +180,18 @@ impl Link {
     }
 
     pub(super) fn has_arrivals(&self) -> bool {
-        !self.arrived.is_empty() || !self.spent.is_empty() || self.has_replaced
+        !self.arrived.is_empty() || !self.over_limit.is_empty() || self.has_replaced
     }
 
-    pub(super) fn take_spent(&mut self) -> Result<Vec<(Message, Token)>> {
+    pub(super) fn take_over_limit(&mut self) -> Result<Vec<(Message, Token)>> {
         if self.reads_dead_letters {
             self.read_arrived()?;
         }
-        Ok(take(&mut self.spent))
+        Ok(take(&mut self.over_limit))
     }
 
-    /// Acks a spent letter that has a copy. Any other one can be fetched.
-    pub(super) fn end_spent(&mut self, letter: Message, token: Token, has_copy: bool) {
+    /// Acks an over-limit letter that has a copy. Any other one can be fetched.
+    pub(super) fn end_over_limit(&mut self, letter: Message, token: Token, has_copy: bool) {
         // Otherwise, the broker has taken it back.
         if self.end(&token).is_ok() {
             self.has_replaced |= has_copy;
@@ -187,7 +210,7 @@ impl Link {
 
     /// Returns true if the queue has owed a reply for too long.
     pub(super) fn is_silent(&self) -> bool {
-        self.asked_at.is_some_and(|time| after(time, SILENCE_LIMIT) <= SystemClock.now())
+        self.asked_at.is_some_and(|time| after(time, SILENCE_TIMEOUT) <= SystemClock.now())
     }
 
     /// Returns the time between two calls of [`queue_heartbeat`](Self::queue_heartbeat).
@@ -210,7 +233,7 @@ impl Link {
         self.has_replaced = false;
         let wanted = count.saturating_sub(self.fetched.len()).min(MAX_AHEAD);
         let coming = self.arrived.len() + self.credit as usize;
-        let is_slow = after(self.fetched_at, LONGEST_SURPLUS) <= SystemClock.now();
+        let is_slow = after(self.fetched_at, SURPLUS_TIMEOUT) <= SystemClock.now();
         let falls = wanted < coming && (is_slow || count * 4 < self.fetched.len() + coming);
         if self.arrived.has_overflow() {
             // Further messages would overtake the ones that must return.
@@ -373,9 +396,9 @@ impl Link {
             }
         };
         let token = Token { link: Arc::downgrade(&self.alive), delivery, returned };
-        if self.reads_dead_letters && is_spent(&message, &token) {
+        if self.reads_dead_letters && is_over_limit(&message, &token) {
             self.fetched.insert(delivery);
-            self.spent.push((message, token));
+            self.over_limit.push((message, token));
         } else {
             self.arrived.push(message, token);
         }
@@ -435,11 +458,12 @@ impl Link {
 
     /// Reads all frames that have arrived, and wakes the task that waits for messages.
     pub(super) fn read_arrived(&mut self) -> Result<()> {
-        let (waker, known) = (self.waker.clone(), (self.arrived.len(), self.spent.len(), self.confirmed));
+        let (waker, known) =
+            (self.waker.clone(), (self.arrived.len(), self.over_limit.len(), self.confirmed));
         if let Poll::Ready(ended) = self.poll_until(&mut Context::from_waker(&waker), |_| false) {
             return ended;
         }
-        if (self.arrived.len(), self.spent.len(), self.confirmed) != known {
+        if (self.arrived.len(), self.over_limit.len(), self.confirmed) != known {
             waker.wake();
         }
         Ok(())
@@ -451,9 +475,134 @@ impl Link {
             poll_fn(|context| self.poll_flush(context)).await?;
             self.session.detach(0).await
         };
-        within(&SystemClock, CLOSE_LIMIT, closed)
+        within(&SystemClock, CLOSE_TIMEOUT, closed)
             .await
             .ok_or_else(|| Error::new(ErrorKind::Timeout, "close"))??;
         Ok(self.session)
+    }
+}
+
+/// Shares a link between the calls of a source and its background task. Once empty, it stays so, and the source opens a
+/// new one.
+///
+/// The mutex is never held across an `await`.
+pub(super) struct Slot {
+    link: Mutex<Option<Link>>,
+    /// Wakes the background task.
+    queued: Notify,
+    watch: Option<Watch>,
+    closing: TaskTracker,
+    runtime: tokio::runtime::Handle,
+}
+
+impl Slot {
+    /// `watch` reports the loss of the connection. `closing` tracks the task that closes the link in the background.
+    pub(super) fn new(link: Link, watch: Option<Watch>, closing: TaskTracker) -> Self {
+        let runtime = tokio::runtime::Handle::current();
+        Self { link: Mutex::new(Some(link)), queued: Notify::new(), watch, closing, runtime }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Link>> {
+        self.link.lock()
+    }
+
+    /// Runs `work` on the link. After an error the link ends, and the broker delivers its messages again.
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Link) -> Result<T>) -> Result<T> {
+        let mut slot = self.lock();
+        let Some(link) = &mut *slot else { return Err(Error::new(ErrorKind::Disconnected, "receive")) };
+        work(link).map_err(|error| {
+            *slot = None;
+            drop(slot); // before the function of the user runs
+            self.watch.iter().for_each(|watch| report_end(watch, &error));
+            error.with_transient(true) // a permission can return
+        })
+    }
+
+    /// Reads frames until `is_done`.
+    pub(super) async fn wait_until(&self, is_done: impl Fn(&Link) -> bool) -> Result<()> {
+        let done = poll_fn(|context| {
+            let is_done = self.with(|link| {
+                link.waker.clone_from(context.waker());
+                match link.poll_until(context, &is_done) {
+                    Poll::Ready(done) => done.map(|()| true),
+                    Poll::Pending => Ok(false),
+                }
+            });
+            if matches!(is_done, Ok(false)) { Poll::Pending } else { Poll::Ready(is_done.map(drop)) }
+        });
+        done.await
+    }
+
+    /// Sends a request to the management node on the connection of the link.
+    pub(super) async fn request(&self, operation: &'static str, request: Request) -> Result<Response> {
+        let mut response = self.with(|link| link.queue_request(operation, request))?;
+        self.flush()?;
+        // The socket wakes only the task that waits for messages, and a busy or paused source has none.
+        let read = async {
+            loop {
+                match within(&SystemClock, RESPONSE_INTERVAL, &mut response).await {
+                    Some(response) => return response.map_err(lost)?,
+                    None => self.with(Link::read_arrived)?,
+                }
+            }
+        };
+        with_timeout(operation, read).await
+    }
+
+    /// Sets if the link closes as soon as its messages are settled.
+    pub(super) fn set_released(&self, released: bool) {
+        if let Some(link) = &mut *self.lock() {
+            link.released = released;
+            if released {
+                self.flush_soon();
+            }
+        }
+    }
+
+    /// Sends the queued frames. If the socket is full, the background task sends the rest.
+    pub(super) fn flush(&self) -> Result<()> {
+        self.with(|link| match link.poll_flush(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(sent) => sent,
+            Poll::Pending => {
+                self.flush_soon();
+                Ok(())
+            }
+        })
+    }
+
+    pub(super) fn flush_soon(&self) {
+        self.queued.notify_one();
+    }
+
+    /// Closes the link in the background.
+    pub(super) fn close_if(&self, is_unused: impl FnOnce(&mut Link) -> bool) {
+        // The lock is held until the task is tracked, so that closing the source finds the link or the task.
+        let mut slot = self.lock();
+        let Some(link) = slot.take_if(is_unused) else { return };
+        let close = async {
+            if let Err(error) = link.close().await {
+                tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "a link did not close in order");
+            }
+        };
+        self.closing.spawn_on(close, &self.runtime);
+    }
+}
+
+/// Sends settlements in groups, keeps an idle connection open, and notices a lost one.
+pub(super) async fn write_in_background(slot: &Slot, heartbeat: Duration) -> Result<()> {
+    let mut idle_at = after(SystemClock.now(), heartbeat);
+    loop {
+        let left = idle_at.saturating_duration_since(SystemClock.now()).min(READ_INTERVAL);
+        if within(&SystemClock, left, slot.queued.notified()).await.is_some() {
+            SystemClock.sleep(ACK_DELAY).await;
+        }
+        // A notification does not always send a frame, so it does not postpone the heartbeat.
+        if idle_at <= SystemClock.now() {
+            idle_at = after(SystemClock.now(), heartbeat);
+            slot.with(Link::queue_heartbeat)?;
+        }
+        slot.with(Link::read_arrived)?;
+        slot.flush()?;
+        slot.close_if(|link| link.released && link.is_settled());
     }
 }

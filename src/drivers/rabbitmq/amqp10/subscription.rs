@@ -1,7 +1,10 @@
-//! Opens the link of a source, at first and after each lost connection.
+//! Opens the link of a source, at first and after each lost connection, and runs its background task.
+//!
+//! A [`Subscription`] lasts as long as the source, and a [`Receiver`] as long as one connection.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::TryFutureExt;
 use futures::future::try_join;
@@ -9,19 +12,26 @@ use parking_lot::Mutex;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::checks::Checks;
-use super::connection::{Server, from_queue, in_time};
-use super::description::Description;
-use super::exclusive::{self, Claims, Exclusive};
-use super::link::{Link, Reading};
-use super::management::Management;
-use super::topic::TopicExchange;
-use crate::drivers::rabbitmq::delay::WayBuilder;
+use super::connection::{LOG, Server, from_queue, with_timeout};
+use super::errors::cut_off;
+use super::exclusive::{self, Claims, Exclusive, TopicExchange};
+use super::link::{Link, LinkOptions, READ_INTERVAL, Slot, write_in_background};
+use super::management::{Description, Management};
+use super::options::REPLY_TIMEOUT;
+use super::wait_queues::TargetQueue;
+use crate::clock::{Clock, SystemClock};
+use crate::drivers::rabbitmq::delay::DelayPathBuilder;
 use crate::drivers::rabbitmq::restore::{Registration, Restorer};
 use crate::drivers::rabbitmq::rules::consumer_timeout::own_timeout;
-use crate::error::{Error, ErrorKind, Result};
+use crate::drivers::shared::connecting::reconnect;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
 use crate::source::{Prefetch, SourceOptions};
 
+/// The time between two attempts to bind a queue for its delayed messages.
+const REBIND_PAUSE: Duration = Duration::from_secs(60);
+
+/// What a source does with its queue.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Usage {
     Consume,
@@ -53,7 +63,7 @@ pub(super) struct Subscription {
     pub(super) has_claimed: AtomicBool,
     pub(super) exchange: TopicExchange,
     pub(super) restorer: Arc<Restorer>,
-    pub(super) ways: Arc<WayBuilder>,
+    pub(super) delay_paths: Arc<DelayPathBuilder>,
     /// A source can outlive its backend.
     pub(super) _restorer_task: Arc<AbortOnDropHandle<()>>,
     /// Set while a consumer is open.
@@ -69,11 +79,11 @@ impl Subscription {
         let (session, host) = server.open().await.map_err(|error| self.fail_connect(error))?;
         let limits = *self.limits.lock();
         let timeout = self.checks.read(|found| own_timeout(Some(found), limits));
-        let reading = Reading {
+        let link_options = LinkOptions {
             has_dead_letters: options.dead_letters_of(queue) == *queue,
             own_timeout: timeout.unwrap_or_else(|| own_timeout(None, limits)),
         };
-        let link = Link::attach(session, queue, reading);
+        let link = Link::attach(session, queue, link_options);
         let link = from_queue("receive", queue, link).await.inspect_err(|error| {
             if error.kind() == ErrorKind::Timeout {
                 server.pass_over(&host);
@@ -83,7 +93,7 @@ impl Subscription {
     }
 
     /// Creates an exclusive queue on a new connection, and opens a link from it.
-    async fn occupy(&self, exclusive: Exclusive) -> Result<(Link, Address, Description)> {
+    async fn create_and_consume(&self, exclusive: Exclusive) -> Result<(Link, Address, Description)> {
         let Self { server, queue, .. } = self;
         let (session, host) = server.open().await?;
         let created = match exclusive {
@@ -95,7 +105,8 @@ impl Subscription {
                 server.pass_over(&host);
             }
         })?;
-        let link = in_time("receive", Link::attach(session, &description.name, Reading::default())).await?;
+        let link =
+            with_timeout("receive", Link::attach(session, &description.name, LinkOptions::default())).await?;
         Ok((link, host, description))
     }
 
@@ -105,8 +116,9 @@ impl Subscription {
             Usage::Browse => self.attach().await.map(|(link, host)| (link, host, None)),
             Usage::Own(exclusive) => {
                 // This future is large.
-                let (link, host, description) =
-                    Box::pin(self.occupy(exclusive)).await.map_err(|error| self.name_queue(error))?;
+                let (link, host, description) = Box::pin(self.create_and_consume(exclusive))
+                    .await
+                    .map_err(|error| self.name_queue(error))?;
                 Ok((link, host, Some(description)))
             }
             Usage::Consume => self.restore_and_consume().await,
@@ -149,5 +161,127 @@ impl Subscription {
 
     fn name_queue(&self, error: Error) -> Error {
         if error.has_context("queue", &self.queue) { error } else { error.with_context("queue", &self.queue) }
+    }
+}
+
+/// A link with its background task. Dropping it closes the link in order, so that no delivery counts as failed.
+pub(super) struct Receiver {
+    pub(super) slot: Arc<Slot>,
+    /// Empty if the broker has refused to describe the queue so far.
+    pub(super) description: OnceLock<Description>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl reconnect::Link for Receiver {
+    fn is_usable(&self) -> bool {
+        self.slot.lock().is_some()
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.slot.close_if(|_| true);
+    }
+}
+
+impl Receiver {
+    pub(super) async fn open(subscription: Arc<Subscription>) -> Result<Self> {
+        let Subscription { server, queue, purpose, restorer, closing, .. } = &*subscription;
+        let (link, host, description) = subscription.link().await?;
+        let heartbeat = link.heartbeat().min(REPLY_TIMEOUT); // it also shows if the queue answers
+        let watch = (*purpose != Usage::Browse).then(|| server.dialer.connected("consume", &host));
+        let slot = Arc::new(Slot::new(link, watch, closing.clone()));
+        if *purpose == Usage::Own(Exclusive::Claim) {
+            subscription.claims.add(queue, &slot);
+            if subscription.has_claimed.swap(true, Ordering::Relaxed) {
+                restorer.note_reclaimed(queue);
+            } else {
+                restorer.add_claim(queue);
+            }
+        }
+        let task =
+            tokio::spawn(run_in_background(Arc::clone(&slot), Arc::clone(&subscription), host, heartbeat));
+        let description = description.map(OnceLock::from).unwrap_or_default();
+        let receiver = Self { slot, description, _task: AbortOnDropHandle::new(task) };
+        // Other processes can delay a message for it as soon as `claim` has returned.
+        if *purpose == Usage::Own(Exclusive::Claim) {
+            Box::pin(rebind(&receiver.slot, &subscription)).await;
+        }
+        if purpose.has_bindings()
+            && restorer.is_restoring(queue)
+            && let Err(error) = restorer.catch_up_on_queue(queue).await
+        {
+            // Other messages must not wait for it. The task of the restorer goes on.
+            tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot restore a binding yet");
+        }
+        Ok(receiver)
+    }
+}
+
+/// Runs until the link ends, which [`Slot::with`] reports.
+async fn run_in_background(
+    slot: Arc<Slot>,
+    subscription: Arc<Subscription>,
+    host: Address,
+    heartbeat: Duration,
+) {
+    // An exclusive queue is on the node of its connection.
+    let can_move = !matches!(subscription.purpose, Usage::Own(_));
+    let rebind_shared_queue = async {
+        let Subscription { purpose, queue, options, .. } = &*subscription;
+        let is_shared = *purpose == Usage::Consume && options.dead_letters_of(queue) != *queue;
+        while is_shared && !Box::pin(rebind(&slot, &subscription)).await {
+            SystemClock.sleep(REBIND_PAUSE).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        _ = write_in_background(&slot, heartbeat) => {}
+        () = rebind_shared_queue => {}
+        _ = leave_if_cut_off(&slot, &subscription, &host), if can_move => {}
+    }
+}
+
+/// Lets waiting messages reach a queue that may have been replaced. Returns false after a transient error.
+async fn rebind(slot: &Arc<Slot>, subscription: &Subscription) -> bool {
+    let Subscription { server, queue, purpose, .. } = subscription;
+    let owner = (*purpose == Usage::Own(Exclusive::Claim)).then(|| Arc::clone(slot));
+    let bound = match owner {
+        Some(_) => DelayPathBuilder::claim(queue, TargetQueue { server, queue, owner }.commands()).await,
+        None => DelayPathBuilder::rebind(queue, TargetQueue { server, queue, owner }.commands()).await,
+    };
+    let Err(error) = bound else { return true };
+    tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot bind the queue for its delayed messages");
+    !error.is_transient()
+}
+
+/// Ends the link if its queue is silent there, and answers on a new connection.
+///
+/// A node that is cut off from its cluster keeps its clients, so it looks like a queue without a majority. But then no
+/// other host is better, and leaving would lose the acks that the queue has not stored yet.
+async fn leave_if_cut_off(slot: &Slot, subscription: &Subscription, host: &Address) -> Result<()> {
+    let Subscription { server, queue, .. } = subscription;
+    let is_silent = || slot.with(|link| link.read_arrived().map(|()| link.is_silent()));
+    loop {
+        while !is_silent()? {
+            SystemClock.sleep(READ_INTERVAL).await;
+        }
+        server.pass_over(host);
+        while is_silent()? {
+            // This future is large.
+            match Box::pin(subscription.attach()).await.map(drop) {
+                Ok(()) => {
+                    // A queue that has just regained its majority answers both links, in any order.
+                    SystemClock.sleep(READ_INTERVAL).await;
+                    if is_silent()? {
+                        return slot.with(|_| Err(cut_off(queue)));
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "another host does not help");
+                    SystemClock.sleep(READ_INTERVAL).await;
+                }
+            }
+        }
     }
 }

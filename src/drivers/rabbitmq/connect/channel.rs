@@ -2,8 +2,8 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
+use super::REPLY_TIMEOUT;
 use super::errors::classify;
 use super::peer::{Peer, Refusal};
 use super::renewal::Renewal;
@@ -11,15 +11,13 @@ use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::network::url::Address;
 
-/// The time limit for one answer of the broker. The heartbeat notices only a broker that is silent altogether.
-pub(in crate::drivers::rabbitmq) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-
-/// A channel of lapin. Its errors lack the broker's reason, which [`Peer`] has kept from it.
+/// A lapin channel. The [`Peer`] hides the broker's `channel.close` reason from lapin, so lapin's errors lack it. Send
+/// commands through [`run`](Self::run) or [`call`](Self::call), which put the reason into the error.
 #[derive(Clone)]
 pub(in crate::drivers::rabbitmq) struct Channel {
     inner: lapin::Channel,
     refusal: Refusal,
-    pub(in crate::drivers::rabbitmq) host: Arc<Address>,
+    host: Arc<Address>,
     /// A channel keeps its connection open, even after a newer one has replaced that.
     _renewal: Option<Renewal>,
 }
@@ -31,8 +29,13 @@ impl Channel {
         host: &Arc<Address>,
         renewal: Option<Renewal>,
     ) -> Result<Self> {
-        let inner = answer("open channel", connection.create_channel()).await?;
+        let inner = call("open channel", connection.create_channel()).await?;
         Ok(Self { refusal: peer.refusal(inner.id()), inner, host: Arc::clone(host), _renewal: renewal })
+    }
+
+    /// Returns the node to which the channel leads.
+    pub(in crate::drivers::rabbitmq) fn host(&self) -> &Arc<Address> {
+        &self.host
     }
 
     /// Returns the error with which the broker has closed the channel.
@@ -48,13 +51,13 @@ impl Channel {
         command.await.map_err(|error| self.refusal().unwrap_or(error))
     }
 
-    /// Runs a command on this channel, for at most [`ANSWER_LIMIT`].
-    pub(in crate::drivers::rabbitmq) async fn answer<T>(
+    /// Runs a command on this channel, for at most [`REPLY_TIMEOUT`].
+    pub(in crate::drivers::rabbitmq) async fn call<T>(
         &self,
         operation: &'static str,
         command: impl Future<Output = lapin::Result<T>>,
     ) -> Result<T> {
-        answer(operation, self.run(command)).await
+        call(operation, self.run(command)).await
     }
 }
 
@@ -66,9 +69,9 @@ impl Deref for Channel {
     }
 }
 
-async fn answer<T>(operation: &'static str, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
-    match within(&SystemClock, ANSWER_LIMIT, command).await {
-        Some(answer) => answer.map_err(|error| classify(operation, &error)),
+async fn call<T>(operation: &'static str, command: impl Future<Output = lapin::Result<T>>) -> Result<T> {
+    match within(&SystemClock, REPLY_TIMEOUT, command).await {
+        Some(reply) => reply.map_err(|error| classify(operation, &error)),
         None => Err(Error::new(ErrorKind::Timeout, operation)),
     }
 }

@@ -1,4 +1,7 @@
 //! Keeps a connection open, and opens its channels.
+//!
+//! A connection is *retired* when new channels must use another one, as after a changed password. Its open channels go
+//! on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,12 +11,13 @@ use futures::{FutureExt, StreamExt};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::channel::{ANSWER_LIMIT, Channel};
+use super::channel::Channel;
 use super::config::Config;
 use super::errors::{classify, is_outage};
 use super::login::{GetConfig, encryption, log_in, settings};
 use super::peer::Peer;
 use super::renewal::Renewal;
+use super::{CLOSE_TIMEOUT, REPLY_TIMEOUT};
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::rules::declaration::Version;
 use crate::drivers::shared::connecting::dialer::{Dialer, Watch};
@@ -22,22 +26,19 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::network::connection::ConnectionEvent;
 use crate::network::url::Address;
 
-/// The time limit for each step of closing.
-pub(in crate::drivers::rabbitmq) const CLOSE_LIMIT: Duration = Duration::from_secs(1);
-
 /// A connection that opens when it is needed, and again after it was lost.
 pub(in crate::drivers::rabbitmq) struct Connection {
     dialer: Arc<Dialer>,
     config: GetConfig,
     link: Reconnecting<Open>,
     closed: CancellationToken,
-    /// The time limit for publishing, from the settings of the last connect.
+    /// The timeout for publishing, from the settings of the last connect.
     publish_timeout_ms: AtomicU64,
 }
 
 /// An open connection, with the task that reports its events.
 pub(in crate::drivers::rabbitmq) struct Open {
-    pub(in crate::drivers::rabbitmq) connection: Arc<lapin::Connection>,
+    connection: Arc<lapin::Connection>,
     config: Config,
     host: Arc<Address>,
     opened_at: Instant,
@@ -86,11 +87,16 @@ impl Connection {
 
     /// Returns true if the broker accepts no messages, because it is short of memory or disk space.
     pub(in crate::drivers::rabbitmq) fn is_blocked(&self) -> bool {
-        self.current().is_some_and(|open| open.connection.status().blocked())
+        self.current().is_some_and(|open| open.is_blocked())
     }
 
     pub(in crate::drivers::rabbitmq) fn version(&self) -> Option<Version> {
         self.current()?.peer.version()
+    }
+
+    /// Returns the virtual host of the open connection, or else the default one.
+    pub(in crate::drivers::rabbitmq) fn virtual_host(&self) -> String {
+        self.current().map_or_else(|| "/".into(), |open| open.connection.status().vhost().to_string())
     }
 
     /// Returns the number of connections that the broker has lost, also those for other purposes.
@@ -168,20 +174,21 @@ impl Connection {
         }
     }
 
-    /// Closes the connection for good.
+    /// Closes the connection permanently.
     pub(in crate::drivers::rabbitmq) async fn close(&self) {
         self.closed.cancel();
         if let Some(open) = self.link.close() {
             open.watch.end();
             // A blocked connection never answers.
-            let _ = within(&SystemClock, CLOSE_LIMIT, open.connection.close(200, "".into())).await;
+            let _ = within(&SystemClock, CLOSE_TIMEOUT, open.connection.close(200, "".into())).await;
         }
     }
 
     /// Returns the connection for new channels. Connects first if necessary.
     pub(in crate::drivers::rabbitmq) async fn open(&self) -> Result<Arc<Open>> {
         if let Some(open) = self.current()
-            && after(open.opened_at, ANSWER_LIMIT) <= SystemClock.now()
+            // After a refused permission, changed settings may have a newer login.
+            && after(open.opened_at, REPLY_TIMEOUT) <= SystemClock.now()
             && open.peer.take_forbidden()
             && settings(&self.config).await.is_ok_and(|config| config != open.config)
         {
@@ -196,7 +203,7 @@ impl Connection {
         Duration::from_millis(self.publish_timeout_ms.load(Ordering::Relaxed))
     }
 
-    /// Sets the time limit that applies until this connection has read its own settings.
+    /// Sets the timeout that applies until this connection has read its own settings.
     pub(in crate::drivers::rabbitmq) fn set_publish_timeout(&self, limit: Duration) {
         self.publish_timeout_ms.store(limit.as_millis() as u64, Ordering::Relaxed);
     }
@@ -207,7 +214,7 @@ impl Open {
         let opened = Channel::open(&self.connection, &self.peer, &self.host, self.renewal.clone()).await;
         if opened.as_ref().is_err_and(is_outage) {
             // lapin fails commands a moment before it reports the cause. Until then, a retry would get this connection again.
-            within(&SystemClock, CLOSE_LIMIT, self.ended.cancelled()).await;
+            within(&SystemClock, CLOSE_TIMEOUT, self.ended.cancelled()).await;
         }
         opened
     }
@@ -216,9 +223,18 @@ impl Open {
         self.peer.version().is_some()
     }
 
+    pub(in crate::drivers::rabbitmq) fn is_blocked(&self) -> bool {
+        self.connection.status().blocked()
+    }
+
+    /// Returns the negotiated limit for the size of a frame, in bytes.
+    pub(in crate::drivers::rabbitmq) fn frame_max(&self) -> u32 {
+        self.connection.configuration().frame_max()
+    }
+
     pub(in crate::drivers::rabbitmq) fn owns(&self, channel: &Channel) -> bool {
         // Each connection has its own allocation, also for the same host.
-        Arc::ptr_eq(&self.host, &channel.host)
+        Arc::ptr_eq(&self.host, channel.host())
     }
 
     /// Returns true if the broker has closed half of the channels. No wait brings their numbers back.

@@ -1,14 +1,15 @@
-//! Keeps track of the settlements of a channel.
+//! Tracks the unsettled deliveries of a channel, and groups their acks into few frames. Does no I/O.
+//!
+//! The subscription owns this state, and sends the frames that it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use crate::drivers::rabbitmq::connect::count::SETTLING_TIME;
+
 /// The number of unanswered commands that a channel sends to a quorum queue. It holds back further settlements, and
 /// forgets them if it closes.
 const PIPELINED: usize = 32;
-
-/// The time that a quorum queue gets to process settlements, if their effect cannot be seen.
-pub(in crate::drivers::rabbitmq) const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// The settlements that were sent since the last gap of [`SETTLING_TIME`].
 #[derive(Debug, Default)]
@@ -18,7 +19,7 @@ pub(super) struct Burst {
 }
 
 impl Burst {
-    pub(in crate::drivers::rabbitmq) fn add(&mut self, frames: usize, now: Instant) {
+    pub(super) fn add(&mut self, frames: usize, now: Instant) {
         let earlier = if self.ends_at.is_some_and(|end| now < end) { self.frames } else { 0 };
         (self.frames, self.ends_at) = (earlier.saturating_add(frames), now.checked_add(SETTLING_TIME));
     }
@@ -35,19 +36,19 @@ impl Burst {
     }
 }
 
-/// The length of the periods in which [`Turnover`] counts.
+/// The length of the periods in which [`AckRate`] counts.
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// The number of acks in the current period and in the one before it.
 #[derive(Debug, Default)]
-pub(super) struct Turnover {
+pub(super) struct AckRate {
     current: usize,
     previous: usize,
     started_at: Option<Instant>,
 }
 
-impl Turnover {
-    pub(in crate::drivers::rabbitmq) fn add(&mut self, acks: usize, now: Instant) {
+impl AckRate {
+    pub(super) fn add(&mut self, acks: usize, now: Instant) {
         let age = self.started_at.map_or(Duration::MAX, |start| now.saturating_duration_since(start));
         if age >= PERIOD {
             let previous = if age < PERIOD * 2 { self.current } else { 0 };
@@ -68,10 +69,10 @@ impl Turnover {
 /// A frame with AMQP's `multiple` acks all tags up to its own, so it cannot pass an unsettled tag. Each ack behind such a
 /// gap needs its own frame, unless it waits until the gap has closed.
 #[derive(Debug, Default)]
-pub(in crate::drivers::rabbitmq) struct Acks {
+pub(super) struct Acks {
     /// The tags of the deliveries that are not settled, each with the value of `acked` at its arrival. The broker closes the
     /// channel if one is settled twice.
-    pub(in crate::drivers::rabbitmq) unsettled: BTreeMap<u64, usize>,
+    pub(super) unsettled: BTreeMap<u64, usize>,
     /// The number of acks so far.
     acked: usize,
     /// The unsettled tags whose retry or dead letter waits in this process.
@@ -80,12 +81,14 @@ pub(in crate::drivers::rabbitmq) struct Acks {
     in_use: BTreeSet<u64>,
     /// Acked tags whose frame is not sent, with the time of the ack. Oldest first.
     unsent: Vec<(u64, Instant)>,
-    /// True while no frames may be sent, because the broker would push further messages.
+    /// True while no acks may be sent, because each would let the broker push a further message.
     pub(super) are_withheld: bool,
 }
 
 impl Acks {
-    pub(in crate::drivers::rabbitmq) fn deliver(&mut self, tag: u64) {
+    /// Records a delivery. Tags must arrive in order, or a frame with `multiple` could ack one that is not recorded
+    /// yet.
+    pub(super) fn deliver(&mut self, tag: u64) {
         self.unsettled.insert(tag, self.acked);
     }
 
@@ -95,7 +98,8 @@ impl Acks {
         self.unsent.push((tag, now));
     }
 
-    pub(in crate::drivers::rabbitmq) fn forget(&mut self, tag: u64) {
+    /// Removes a tag without an ack, as after a nack.
+    pub(super) fn forget(&mut self, tag: u64) {
         self.unsettled.remove(&tag);
         self.held.remove(&tag);
         self.in_use.remove(&tag);
@@ -118,11 +122,12 @@ impl Acks {
         self.unsettled.range(..=tag).filter(|(tag, _)| !self.in_use.contains(tag)).count()
     }
 
-    pub(in crate::drivers::rabbitmq) fn hold(&mut self, tag: u64) {
+    /// Notes that the retry of a delivery waits in this process.
+    pub(super) fn hold(&mut self, tag: u64) {
         self.held.insert(tag);
     }
 
-    pub(in crate::drivers::rabbitmq) fn held(&self) -> usize {
+    pub(super) fn held(&self) -> usize {
         self.held.len()
     }
 
@@ -157,7 +162,7 @@ impl Acks {
     }
 
     /// Takes all acks, and returns their frames.
-    pub(in crate::drivers::rabbitmq) fn frames(&mut self) -> impl Iterator<Item = (u64, bool)> + use<> {
+    pub(super) fn frames(&mut self) -> impl Iterator<Item = (u64, bool)> + use<> {
         let first = self.frame_before_gap();
         let mut singles = if self.are_withheld { Vec::new() } else { std::mem::take(&mut self.unsent) };
         singles.sort_unstable_by_key(|(tag, _)| *tag);
@@ -167,7 +172,7 @@ impl Acks {
 
 #[cfg(test)]
 mod tests {
-    use super::{Acks, PERIOD, Turnover};
+    use super::{AckRate, Acks, PERIOD};
     use crate::clock::{Clock, SystemClock};
 
     #[test]
@@ -198,12 +203,12 @@ mod tests {
     }
 
     #[test]
-    fn only_recent_acks_count_as_turnover() {
-        let (mut turnover, start) = (Turnover::default(), SystemClock.now());
-        turnover.add(50, start);
-        assert!(turnover.soon_settles(100, start + PERIOD) && !turnover.soon_settles(101, start + PERIOD));
-        assert!(!turnover.soon_settles(1, start + PERIOD * 2));
-        turnover.add(50, start + PERIOD * 2);
-        assert!(!turnover.soon_settles(1, start + PERIOD * 4));
+    fn only_recent_acks_count_towards_the_rate() {
+        let (mut ack_rate, start) = (AckRate::default(), SystemClock.now());
+        ack_rate.add(50, start);
+        assert!(ack_rate.soon_settles(100, start + PERIOD) && !ack_rate.soon_settles(101, start + PERIOD));
+        assert!(!ack_rate.soon_settles(1, start + PERIOD * 2));
+        ack_rate.add(50, start + PERIOD * 2);
+        assert!(!ack_rate.soon_settles(1, start + PERIOD * 4));
     }
 }

@@ -1,4 +1,15 @@
-//! Fetches and settles the messages of one queue.
+//! Implements [`Driver`] for one queue over AMQP 0-9-1. This file has the state, and each child module one group of
+//! methods.
+//!
+//! | module | job |
+//! |---|---|
+//! | `consumers` | opens and closes the channel, starts and cancels consumers |
+//! | `prefetch` | adapts the prefetch to the engine's demand |
+//! | `exclusive` | creates the exclusive queue of `claim` and `subscribe` |
+//! | `settle`, `copies`, `dead_letters` | ack, requeue, retry and dead-letter |
+//! | `crashes` | counts crashes in a classic queue |
+//! | `keyed` | the settings and warnings of a keyed queue |
+//! | `check`, `watchdog` | notice a replaced or unresponsive queue |
 
 mod check;
 mod consumers;
@@ -8,10 +19,7 @@ mod dead_letters;
 mod exclusive;
 mod keyed;
 mod prefetch;
-mod rejecting;
-mod release;
 mod settle;
-mod state;
 mod watchdog;
 
 use std::borrow::Cow;
@@ -23,22 +31,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::OnceCell;
+use tokio_util::task::AbortOnDropHandle;
 
-use self::check::Setup;
 use self::copies::Copies;
 use self::crashes::CrashCounter;
-use self::state::State;
+use super::consumer_mode::ConsumerMode;
 use super::failing_marker::FailingMarker;
-use super::ownership::Tenure;
-use super::prefetch::{Planner, Situation};
+use super::planner::{Planner, Situation};
 use super::subscription::{Slot, Subscription, Token};
-use super::topic::Topic;
 use crate::broker::topology::{QueueSpec, subscriber_stem};
 use crate::clock::{Clock, SystemClock};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
 use crate::drivers::rabbitmq::connect::errors::is_outage;
+use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
 use crate::drivers::rabbitmq::inspect::profile::Profile;
+use crate::drivers::rabbitmq::restore::Registration;
 use crate::drivers::rabbitmq::rules::late_returns::out_of_order;
 use crate::drivers::rabbitmq::rules::{retry_marker, unanswered};
 use crate::engine::{Action, Check, Credit, Driver, EditMarker, Fetch, Findings, RetryStore, SourceFacts};
@@ -46,6 +55,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, SourceOptions};
 
+pub(in crate::drivers::rabbitmq) use self::exclusive::Topic;
 pub(in crate::drivers::rabbitmq) use self::keyed::Keys;
 
 /// The consumers that may use a queue.
@@ -60,9 +70,13 @@ pub(in crate::drivers::rabbitmq) enum Access {
     Declared(QueueSpec),
 }
 
-/// Fetches and settles the messages of one queue.
+/// The driver of one source. It has at most one channel at a time, which `prefetch` opens when messages are wanted.
+///
+/// The locks are taken in the order `changing`, `slot`, `state`. Of these, only `changing` is held across an `await`.
+/// The way to recover from any error of the channel is to close it: the broker then requeues its unsettled messages.
 pub(in crate::drivers::rabbitmq) struct RabbitDriver {
     client: Arc<Client>,
+    /// The name with which the source was opened. A subscriber may have [another one](Self::queue()) by now.
     queue: String,
     access: Access,
     options: SourceOptions,
@@ -81,6 +95,86 @@ pub(in crate::drivers::rabbitmq) struct RabbitDriver {
     exchange_warning: Once,
 }
 
+/// The facts about the queue of a source, and the destination of its dead letters. Replaced as a whole if the queue
+/// changes.
+struct Setup {
+    profile: Profile,
+    dead_letters: DeadLetterPlan,
+    /// Set once a [rejected](RabbitDriver::reject_letter) dead letter has shown whether further ones arrive.
+    rejecting_works: OnceCell<bool>,
+}
+
+impl Setup {
+    fn new(dead_letters: DeadLetterPlan, profile: Profile) -> Arc<Self> {
+        Arc::new(Self { profile, dead_letters, rejecting_works: OnceCell::new() })
+    }
+}
+
+/// The facts about a source that outlive its channels.
+///
+/// Its lock is the innermost one: while it is held, no other lock of the driver is taken.
+struct State {
+    setup: Arc<Setup>,
+    /// For the queue, and for a chosen dead-letter queue. Empty once the source has closed.
+    registrations: Vec<Registration>,
+    /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
+    watchdog: Option<AbortOnDropHandle<()>>,
+    /// The suffix of a subscriber's queue, or 0 for none. It grows when a lost connection still owns the previous name.
+    renamed: u64,
+    /// The number of consumers that this source has ever started.
+    started_consumers: u32,
+    handler_name: Option<String>,
+    /// True if the queue may have been replaced by the time that the next channel opens.
+    is_outdated: bool,
+    /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts.
+    may_lack_bindings: bool,
+    /// True from the opening of a channel until the queue was bound for its delayed messages, or that was refused.
+    needs_rebind: bool,
+    /// True if the last inspection has found the arguments of the queue.
+    sees_arguments: bool,
+    /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
+    /// the queue for the lost connection.
+    is_claiming: bool,
+    is_closed: bool,
+}
+
+impl State {
+    fn new(setup: Arc<Setup>, registrations: Vec<Registration>, is_claiming: bool) -> Self {
+        Self {
+            sees_arguments: setup.profile.is_revealed(),
+            setup,
+            registrations,
+            watchdog: None,
+            renamed: 0,
+            started_consumers: 0,
+            handler_name: None,
+            is_outdated: false,
+            may_lack_bindings: false,
+            needs_rebind: false,
+            is_claiming,
+            is_closed: false,
+        }
+    }
+
+    /// Counts a consumer before it starts, because the broker may have it even after an error. Returns its number.
+    fn count_consumer(&mut self) -> u32 {
+        self.started_consumers = self.started_consumers.saturating_add(1);
+        self.started_consumers
+    }
+
+    /// Records that a consumer has started. Returns true if the queue needs its bindings again.
+    fn note_consumer(&mut self) -> bool {
+        self.is_claiming = false;
+        self.is_outdated = true;
+        std::mem::take(&mut self.may_lack_bindings)
+    }
+
+    fn note_missing_queue(&mut self) {
+        self.is_outdated = true;
+        self.may_lack_bindings = true;
+    }
+}
+
 impl RabbitDriver {
     pub(in crate::drivers::rabbitmq) fn new(
         client: Arc<Client>,
@@ -96,9 +190,9 @@ impl RabbitDriver {
             Access::Declared(spec) => &spec.stem,
             Access::Shared | Access::Claimed => &queue,
         };
-        let mut registrations = vec![client.restorer.register(&queue)?];
+        let mut registrations = vec![client.restorer().register(&queue)?];
         if let Some(chosen) = options.dead_letter_queue.as_ref().filter(|chosen| **chosen != queue) {
-            registrations.push(client.restorer.register(chosen)?);
+            registrations.push(client.restorer().register(chosen)?);
         }
         let setup = Setup::new(client.plan_dead_letters(&queue, name, &options, Some(&profile)), profile);
         Ok(Self {
@@ -136,7 +230,7 @@ impl RabbitDriver {
         }
     }
 
-    /// Returns the slot, which is empty if its channel is closed.
+    /// Locks the slot. First empties it if its channel is closed.
     fn lock(&self) -> MutexGuard<'_, Slot> {
         let mut slot = self.slot.lock();
         if slot.open().is_some_and(|open| !open.channel.status().connected()) {
@@ -169,6 +263,7 @@ impl RabbitDriver {
         self.on_open(|open| open.plan(&setup.profile, ask))
     }
 
+    /// Takes messages that the broker has already pushed, or returns the error that has ended the subscription.
     fn take_pushed(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let mut slot = self.lock();
         let Some(open) = slot.open() else {
@@ -180,16 +275,16 @@ impl RabbitDriver {
             self.state().may_lack_bindings = true;
             return Err(error.with_context("queue", &self.queue));
         }
-        if open.planner.tenure() == Tenure::AnchoredOrFixed {
+        if open.planner.mode() == ConsumerMode::AnchoredOrFixed {
             return Ok(Vec::new()); // the next call of `adapt` needs the first message
         }
         if open.is_silent && open.pushed.is_empty() {
             return Err(unanswered("receive", &self.queue));
         }
-        if open.reading.minds_late_returns && open.late_returns.is_found() {
-            return Err(out_of_order(&self.client.virtual_host(), &self.queue));
+        if open.has_broken_order() {
+            return Err(out_of_order(&self.client.consuming().virtual_host(), &self.queue));
         }
-        if open.reading.keeps_log {
+        if open.rules.keeps_log {
             self.warn_about_log_growth(open);
         }
         open.planner.note_fetch(SystemClock.now());
@@ -197,7 +292,7 @@ impl RabbitDriver {
     }
 
     fn warn_about_log_growth(&self, open: &mut Subscription) {
-        let Some(bytes) = open.log_growth.check(&open.acks) else { return };
+        let Some(bytes) = open.check_log_growth() else { return };
         self.log_warning.call_once(|| {
             tracing::warn!(
                 target: LOG, queue = self.queue, megabytes = bytes / 1_000_000,
@@ -231,7 +326,7 @@ impl Driver for RabbitDriver {
     fn facts(&self) -> SourceFacts {
         let is_subscriber = matches!(self.access, Access::Subscribed(_));
         let setup = self.setup();
-        let can_requeue = || self.lock().open().is_some_and(|open| open.planner.tenure().can_requeue());
+        let can_requeue = || self.lock().open().is_some_and(|open| open.planner.mode().can_requeue());
         let facts = SourceFacts {
             is_subscriber,
             has_single_consumer: setup.profile.may_be_single() && !can_requeue(),
@@ -245,8 +340,8 @@ impl Driver for RabbitDriver {
             prefetch_time: if setup.profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
             // No other program can replace the queue of a subscriber, and it does not consume without its binding.
             needs_checks: !is_subscriber,
-            lost_connections: self.client.consuming.lost_connections(),
-            is_outage_logged: self.client.consuming.has_just_warned(),
+            lost_connections: self.client.consuming().lost_connections(),
+            is_outage_logged: self.client.consuming().has_just_warned(),
             sorted: self.sorted_queue(&setup.profile),
             ..facts
         }
@@ -299,7 +394,7 @@ impl Driver for RabbitDriver {
     }
 
     fn claims_warning(&self, error: &Error) -> bool {
-        !is_outage(error) || !self.client.has_logged_outage.swap(true, Ordering::Relaxed)
+        !is_outage(error) || self.client.claim_outage_warning()
     }
 
     fn set_in_use(&self, token: &Token, in_use: bool) -> bool {
@@ -341,9 +436,9 @@ impl Driver for RabbitDriver {
         self.state().is_closed = true;
         self.state().registrations.clear();
         if !matches!(self.access, Access::Shared) {
-            self.client.restorer.release(&self.queue);
+            self.client.restorer().release(&self.queue);
         }
-        self.set_vigil(None); // it may hold the lock while it waits for a silent node
+        self.stop_watchdog(); // it may hold the lock while it waits for a silent node
         let end = async {
             let _guard = self.changing.lock().await;
             self.end().await

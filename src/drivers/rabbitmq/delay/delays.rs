@@ -1,4 +1,7 @@
 //! The delays that wait queues have, and those that add up to the delay of a message.
+//!
+//! Each [`Delay`] is a part of the name of a wait queue. So these tables are a stored format: the tools and
+//! `delete_queue` do not find a wait queue whose delay is missing here.
 
 use std::fmt;
 use std::time::Duration;
@@ -25,7 +28,7 @@ pub(super) struct Delay {
 
 impl Delay {
     /// Returns the delays of all wait queues that are not temporary, longest first.
-    pub(super) fn all() -> Vec<Self> {
+    pub(in crate::drivers::rabbitmq) fn all() -> Vec<Self> {
         let mut all = Vec::from_iter(summands().chain(round()).map(|millis| Self { millis }));
         all.sort_by(|one, other| other.cmp(one));
         all

@@ -1,4 +1,8 @@
-//! Publishes messages, and waits for their confirmation.
+//! Publishes messages over AMQP 0-9-1, and waits for the broker's confirms.
+//!
+//! Each [`Target`] has a [`Lane`]: a channel and a window of unconfirmed messages. A publish waits for room in the
+//! window, and for its channel, and then sends. Messages of one lane keep their order, unless they are [large](LARGE).
+//! A busy queue on a distant broker can move to a second connection, `bulk`, where its window is larger.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -6,28 +10,31 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::{Either, select};
-use lapin::Confirmation;
-use lapin::options::ConfirmSelectOptions;
+use futures::future::{BoxFuture, Either, select};
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::types::ShortString;
+use lapin::{BasicProperties, Confirmation};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 
-use super::lanes::{Lane, Lanes, MAX_UNCONFIRMED, Passage};
-use super::outgoing::{Outgoing, Outlet, Sent};
-use super::outlets::Found;
-use super::pool::{Pool, Purpose};
+use super::channel_table::Found;
+use super::lanes::{Assignment, Lane, Lanes, MAX_UNCONFIRMED};
+use super::pool::{LaneChannel, Pool, Purpose};
 use super::replies::Replies;
 use super::returns::Returns;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::connect::connection::{CLOSE_LIMIT, Connection};
+use crate::drivers::rabbitmq::connect::CLOSE_TIMEOUT;
+use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::connection::Connection;
 use crate::drivers::rabbitmq::connect::errors::{alarm, classify, is_forbidden};
 use crate::drivers::rabbitmq::message::{frame_size, invalid, properties, short};
 use crate::drivers::rabbitmq::restore::Restorer;
 use crate::drivers::shared::calls::lost;
 use crate::drivers::shared::publishing::gate::{OnOutage, Route};
 use crate::drivers::shared::publishing::size::check_size;
+use crate::drivers::shared::publishing::window::Place;
 use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::message::{DIRECT_REPLY_TO, Message, is_reply_address};
 use crate::network::url::Address;
@@ -49,11 +56,12 @@ const MAX_BODY: usize = 512 << 20;
 #[derive(Clone, Copy)]
 pub(in crate::drivers::rabbitmq) enum Target<'a> {
     Queue(&'a str),
-    /// An exchange that routes all messages for this `stop` to one queue. They share a lane, as those for a queue do.
+    /// An exchange that routes all messages for this `first_hop` to one queue, as on a delay path.
+    /// They share a lane, as those for a queue do.
     Through {
         exchange: &'a str,
         key: &'a str,
-        stop: &'a str,
+        first_hop: &'a str,
     },
     /// An exchange that must have a queue for the key.
     Exchange {
@@ -83,7 +91,7 @@ impl<'a> Target<'a> {
     fn lane(self) -> Result<Lane> {
         Ok(match self {
             Self::Queue(queue) if is_reply_address(queue) => Lane::Replies,
-            Self::Queue(queue) | Self::Through { stop: queue, .. } => {
+            Self::Queue(queue) | Self::Through { first_hop: queue, .. } => {
                 Lane::Queue(short("the queue name", queue)?)
             }
             Self::Exchange { exchange, .. } => Lane::Exchange(short("the exchange name", exchange)?),
@@ -147,7 +155,7 @@ impl Publisher {
         self.send(target, target.lane()?, copy, OnOutage::Fail, |_| {}).await
     }
 
-    /// Publishes a request, and waits for its reply without a time limit.
+    /// Publishes a request, and waits for its reply without a timeout.
     pub(in crate::drivers::rabbitmq) async fn request(
         &self,
         target: Target<'_>,
@@ -156,11 +164,11 @@ impl Publisher {
         let lane = Lane::Requests(Box::new(target.lane()?));
         let request = request.clone().with_reply_to(DIRECT_REPLY_TO);
         let (caller, reply) = oneshot::channel();
-        // The outlet keeps the channel from being closed as idle.
+        // The lane channel keeps the channel from being closed as idle.
         let mut _waiting = None;
-        let sent = pin!(self.send(target, lane, &request, OnOutage::Wait, |outlet| {
-            let call = outlet.replies.as_ref().map(|replies| replies.calls.add(&request, (), caller));
-            _waiting = Some((call, Arc::clone(outlet)));
+        let sent = pin!(self.send(target, lane, &request, OnOutage::Wait, |lane_channel| {
+            let call = lane_channel.replies.as_ref().map(|replies| replies.calls.add(&request, (), caller));
+            _waiting = Some((call, Arc::clone(lane_channel)));
         }));
         // A queue that syncs to its disk can confirm the request after it was answered.
         match select(reply, sent).await {
@@ -174,18 +182,18 @@ impl Publisher {
         }
     }
 
-    /// Calls `on_outlet` just before the message is sent.
+    /// Calls `on_lane_channel` just before the message is sent.
     async fn send(
         &self,
         target: Target<'_>,
         lane: Lane,
         message: &Message,
         on_outage: OnOutage,
-        on_outlet: impl FnOnce(&Arc<Outlet>),
+        on_lane_channel: impl FnOnce(&Arc<LaneChannel>),
     ) -> Result<()> {
         let ((exchange, key), size) = (target.exchange_and_key(), message.body().len());
         let name_target = |error: Error| match target {
-            Target::Queue(name) | Target::Through { stop: name, .. } | Target::Topic(name) => {
+            Target::Queue(name) | Target::Through { first_hop: name, .. } | Target::Topic(name) => {
                 error.with_context("queue", name)
             }
             Target::Exchange { .. } | Target::Listeners { .. } => error.with_context("exchange", exchange),
@@ -201,14 +209,14 @@ impl Publisher {
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
         // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
         let mandatory = matches!(lane.of_target(), Lane::Queue(_) | Lane::Exchange(_));
-        let Passage { lane, window, weight } =
-            self.lanes.lock().pass(lane, size, |helps| self.has_bulk(helps));
+        let Assignment { lane, window, weight } =
+            self.lanes.lock().assign(lane, size, |helps| self.has_bulk(helps));
         let headers = frame_size(&properties);
         let ready = || self.ready(&lane, headers, size);
         let outgoing = Outgoing { route, mandatory, properties, message: message.clone() };
-        let send = |outlet, place| async move {
-            on_outlet(&outlet);
-            let confirmation = Some(outgoing.send(outlet, place).boxed());
+        let send = |lane_channel, place| async move {
+            on_lane_channel(&lane_channel);
+            let confirmation = Some(outgoing.send(lane_channel, place).boxed());
             match (Sent { confirmation, given_up: &self.given_up }).confirmed().await {
                 Ok(Confirmation::Ack(Some(_))) => Err(Error::new(ErrorKind::Unroutable, "publish")),
                 // The outcome is unknown, because the other queues of the exchange may have the message.
@@ -254,12 +262,12 @@ impl Publisher {
     }
 
     fn leave_silent_host(&self, lane: &Lane) {
-        let outlet = self.pool.outlets().get(lane);
-        if let Some(outlet) = outlet
-            && outlet.is_open()
-            && !self.connection_of(lane).hosts_except(&outlet.channel.host).is_empty()
+        let lane_channel = self.pool.channels().get(lane);
+        if let Some(lane_channel) = lane_channel
+            && lane_channel.is_open()
+            && !self.connection_of(lane).hosts_except(lane_channel.channel.host()).is_empty()
         {
-            let host = &outlet.channel.host;
+            let host = lane_channel.channel.host();
             tracing::warn!(
                 target: LOG, host = %Escaped(host),
                 "a broker node is not confirming published messages, and may be cut off from its cluster; \
@@ -273,11 +281,11 @@ impl Publisher {
     pub(in crate::drivers::rabbitmq) fn leave(&self, host: &Address, leaves: impl Fn(&Lane) -> bool) {
         self.connection.leave(host);
         self.bulk.leave(host);
-        self.pool.outlets().retain(|lane, outlet| {
-            let is_left = *outlet.channel.host == *host && leaves(lane);
+        self.pool.channels().retain(|lane, lane_channel| {
+            let is_left = **lane_channel.channel.host() == *host && leaves(lane);
             if is_left {
                 // The first poll queues the frame. Its reply frees the places of the unconfirmed messages.
-                let _ = outlet.channel.close(200, "".into()).now_or_never();
+                let _ = lane_channel.channel.close(200, "".into()).now_or_never();
             }
             !is_left
         });
@@ -301,28 +309,28 @@ impl Publisher {
     }
 
     /// Waits until a message with headers and a body of these sizes can be sent. Returns its channel.
-    async fn ready(&self, lane: &Lane, headers: u64, size: usize) -> Result<Arc<Outlet>> {
+    async fn ready(&self, lane: &Lane, headers: u64, size: usize) -> Result<Arc<LaneChannel>> {
         let channel = if size >= LARGE {
             Box::pin(self.open_channel(lane, Purpose::OneCall)).await?
         } else {
-            let found = self.pool.outlets().enter(lane, Outlet::is_open);
+            let found = self.pool.channels().enter(lane, LaneChannel::is_open);
             match found {
-                Found::Ready(outlet) => outlet,
+                Found::Ready(lane_channel) => lane_channel,
                 Found::Pending(slot) => {
                     Box::pin(slot.get_or_open(|| self.open_channel(lane, Purpose::Lane))).await?
                 }
             }
         };
         while let Some(open) = self.connection_of(lane).current() {
-            let limit = open.connection.configuration().frame_max();
+            let limit = open.frame_max();
             if headers > u64::from(limit) {
                 return Err(invalid(format!(
                     "the headers take up {headers} bytes, which exceeds the broker's `frame_max` of {limit}; \
                      send smaller headers, or raise that setting"
                 )));
             }
-            // A blocked connection would send the message later, after the time limit.
-            if !open.connection.status().blocked() {
+            // A blocked connection would send the message later, after the timeout.
+            if !open.is_blocked() {
                 break;
             }
             SystemClock.sleep(Duration::from_millis(50)).await;
@@ -335,12 +343,12 @@ impl Publisher {
         self.connection.is_blocked() || self.bulk.is_blocked()
     }
 
-    async fn open_channel(&self, lane: &Lane, purpose: Purpose) -> Result<Arc<Outlet>> {
+    async fn open_channel(&self, lane: &Lane, purpose: Purpose) -> Result<Arc<LaneChannel>> {
         let channel = self.pool.channel(self.connection_of(lane), purpose).await?;
         if !channel.status().confirm() {
             let start = SystemClock.now();
             let selected = channel.confirm_select(ConfirmSelectOptions::default());
-            channel.answer("publish", selected).await?;
+            channel.call("publish", selected).await?;
             self.is_far.store(SystemClock.now() - start >= FAR, Ordering::Relaxed);
         }
         // An exchange that has only some of its bindings would confirm a message that other queues miss.
@@ -357,7 +365,7 @@ impl Publisher {
             Lane::Requests(_) => Some(Replies::listen(&channel).await?),
             _ => None,
         };
-        Ok(Arc::new(Outlet { channel, returns, replies }))
+        Ok(Arc::new(LaneChannel { channel, returns, replies }))
     }
 
     /// Opens and closes a channel on the connection for publishing, unless the broker has blocked that.
@@ -366,13 +374,13 @@ impl Publisher {
             return Err(alarm("check health"));
         }
         let channel = self.pool.channel(&self.connection, Purpose::OneCall).await?;
-        channel.answer("check health", channel.close(200, "".into())).await
+        channel.call("check health", channel.close(200, "".into())).await
     }
 
-    /// Waits up to [`CLOSE_LIMIT`] for publishes whose callers have given up, and disconnects.
+    /// Waits up to [`CLOSE_TIMEOUT`] for publishes whose callers have given up, and disconnects.
     pub(in crate::drivers::rabbitmq) async fn close(&self) {
         self.given_up.close();
-        let _ = within(&SystemClock, CLOSE_LIMIT, self.given_up.wait()).await;
+        let _ = within(&SystemClock, CLOSE_TIMEOUT, self.given_up.wait()).await;
         futures::join!(self.connection.close(), self.bulk.close(), self.pool.close());
     }
 }
@@ -394,5 +402,59 @@ fn explain(error: &lapin::Error, key: &str, size: usize) -> Error {
         _ => Error::new(ErrorKind::Disconnected, "publish")
             .with_message("the broker closed the channel, probably because of another message")
             .with_source(known),
+    }
+}
+
+/// A message that is ready to be sent.
+pub(super) struct Outgoing {
+    /// The exchange and the routing key.
+    pub(in crate::drivers::rabbitmq) route: [ShortString; 2],
+    pub(super) mandatory: bool,
+    pub(in crate::drivers::rabbitmq) properties: BasicProperties,
+    pub(in crate::drivers::rabbitmq) message: Message,
+}
+
+impl Outgoing {
+    /// Sends the message. Holds its channel and its place in the window until the broker has confirmed it.
+    pub(in crate::drivers::rabbitmq) async fn send(
+        self,
+        lane_channel: Arc<LaneChannel>,
+        _place: Arc<Place>,
+    ) -> lapin::Result<Confirmation> {
+        let Some(returns) = &lane_channel.returns else { return self.send_on(&lane_channel.channel).await };
+        let (key, id, channel) =
+            (self.route[1].clone(), self.properties.message_id().clone(), lane_channel.channel.clone());
+        returns.confirm(key, id, async move { self.send_on(&channel).await }.boxed()).await
+    }
+
+    async fn send_on(self, channel: &Channel) -> lapin::Result<Confirmation> {
+        let Self { route: [exchange, key], mandatory, properties, message } = self;
+        let options = BasicPublishOptions { mandatory, immediate: false };
+        let sent = channel.basic_publish(exchange, key, options, message.body(), properties);
+        let confirmed = async { sent.await?.await }.await;
+        confirmed.map_err(|error| channel.refusal().unwrap_or(error))
+    }
+}
+
+/// A message that was sent. Dropping it leaves a task that waits for the confirmation.
+pub(super) struct Sent<'a> {
+    pub(in crate::drivers::rabbitmq) confirmation: Option<BoxFuture<'static, lapin::Result<Confirmation>>>,
+    pub(super) given_up: &'a TaskTracker,
+}
+
+impl Sent<'_> {
+    pub(in crate::drivers::rabbitmq) async fn confirmed(&mut self) -> lapin::Result<Confirmation> {
+        let Some(confirmation) = &mut self.confirmation else { return Ok(Confirmation::NotRequested) };
+        let result = confirmation.await;
+        self.confirmation = None;
+        result
+    }
+}
+
+impl Drop for Sent<'_> {
+    fn drop(&mut self) {
+        if let (Some(work), Ok(runtime)) = (self.confirmation.take(), tokio::runtime::Handle::try_current()) {
+            self.given_up.spawn_on(work.map(drop), &runtime);
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! Assigns returned messages to their publishes.
 //!
 //! lapin attaches a returned message to the next confirmation of its channel, which can belong to an earlier publish.
+//!
+//! So one task polls all publishes of a channel, and matches each `basic.return` by its routing key and its message id.
 
 use std::future::poll_fn;
 use std::io;
@@ -37,7 +39,7 @@ impl Returns {
             while let Poll::Ready(Some(publish)) = incoming.poll_recv(context) {
                 open.push(publish);
             }
-            answer(take_confirmed(&mut open, context), &mut returned);
+            send_outcomes(take_confirmed(&mut open, context), &mut returned);
             Poll::Pending
         });
         Self { publishes, _task: AbortOnDropHandle::new(tokio::spawn(run)) }
@@ -75,7 +77,7 @@ fn take_confirmed(open: &mut Vec<Publish>, context: &mut Context<'_>) -> Vec<(Pu
 }
 
 /// Replies to publishes. `returned` keeps the messages whose own confirmation is still to come.
-fn answer(mut confirmed: Vec<(Publish, Outcome)>, returned: &mut Vec<BasicReturnMessage>) {
+fn send_outcomes(mut confirmed: Vec<(Publish, Outcome)>, returned: &mut Vec<BasicReturnMessage>) {
     for (_, outcome) in &mut confirmed {
         if let Ok(Confirmation::Ack(message) | Confirmation::Nack(message)) = outcome {
             returned.extend(message.take());

@@ -1,4 +1,6 @@
-//! The facts that a source knows if it has a connection of its own, as over AMQP 1.0.
+//! The restorer's methods for AMQP 1.0, where each source has its own connection, and reports what it finds there.
+//!
+//! A queue is *unverified* from a lost connection until someone has seen that it still exists.
 
 use super::Restorer;
 use crate::broker::topology::Destination;
@@ -6,7 +8,7 @@ use crate::broker::topology::Destination;
 impl Restorer {
     /// Notes that a source could not connect. The dialer misses an outage that begins while no connection is open.
     pub(crate) fn note_failed_connect(&self, queue: &str) {
-        self.state().doubt(queue);
+        self.state().mark_unverified(queue);
         self.has_work.notify_one();
     }
 

@@ -3,46 +3,30 @@
 //! The type and the arguments of a queue change only if it is replaced. AMQP never shows policies, and shows a changed
 //! permission only when a command is refused.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::OnceCell;
-
-use super::{Access, RabbitDriver};
+use super::{Access, RabbitDriver, Setup};
 use crate::clock::{Clock, SystemClock, within};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count_of;
+use crate::drivers::rabbitmq::connect::count::count_of;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::consume::subscription::Subscription;
-use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
 use crate::drivers::rabbitmq::inspect::checks::{hazards_of, inspect_again};
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
 use crate::drivers::rabbitmq::rules::declaration::{DeadLetterTarget, missing_target_warning};
 use crate::engine::{Check, Findings};
 use crate::error::{Chain, Error, ErrorKind, Result};
 
-/// The time limit for an inspection. The engine starts another fetch after 10 s.
-const INSPECTION_LIMIT: Duration = Duration::from_secs(9);
+/// The timeout for an inspection. The engine starts another fetch after 10 s.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The time for which a fault must last. It leaves room for the election of a leader.
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// The facts about the queue of a source, and the way of its dead letters.
-pub(super) struct Setup {
-    pub(super) profile: Profile,
-    pub(super) dead_letters: DeadLetterPlan,
-    /// Set once a [rejected](super::rejecting) dead letter has shown whether further ones arrive.
-    pub(super) rejecting_works: OnceCell<bool>,
-}
-
-impl Setup {
-    pub(super) fn new(dead_letters: DeadLetterPlan, profile: Profile) -> Arc<Self> {
-        Arc::new(Self { profile, dead_letters, rejecting_works: OnceCell::new() })
-    }
-}
+const FAULT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 impl RabbitDriver {
+    /// Implements the engine's periodic check. The first one runs while the source opens, so its errors refuse the
+    /// source.
     pub(super) async fn check(&self, Check { operation, is_first }: Check) -> Result<Findings> {
         let mut findings = Findings::default();
         // Without a channel, each fetch inspects the queue, and reports the errors.
@@ -60,7 +44,7 @@ impl RabbitDriver {
                 checked => checked.map_err(|error| self.explain(error))?,
             }
         }
-        self.rebind_way().await;
+        self.rebind_delay_path().await;
         if self.failing.needs_renewal(SystemClock.now()) {
             Box::pin(self.failing.declare(&self.client, &self.queue)).await;
         }
@@ -82,7 +66,7 @@ impl RabbitDriver {
             }
         }
         self.check_keys(&mut findings);
-        match self.client.restorer.check_bindings(&self.queue) {
+        match self.client.restorer().check_bindings(&self.queue) {
             Err(_) if is_first => findings.is_provisional = true, // the source can open, and reports it soon
             checked => checked?,
         }
@@ -95,7 +79,7 @@ impl RabbitDriver {
     fn report_risks(&self, profile: &Profile) {
         if matches!(self.access, Access::Shared) {
             let hazards = hazards_of(&self.client, &self.queue, profile);
-            self.client.risks.report(&self.queue, hazards, &self.options.accepted_risks);
+            self.client.risks().report(&self.queue, hazards, &self.options.accepted_risks);
         }
     }
 
@@ -105,6 +89,8 @@ impl RabbitDriver {
         self.lock().close();
     }
 
+    /// Notices a queue that was replaced or delivers nothing. A fault counts only if it is found twice, with no
+    /// delivery between.
     async fn check_queue(&self, operation: &'static str, findings: &mut Findings) -> Result<()> {
         // For a user who cannot see the arguments, the broker would log several refusals each minute.
         let sees_arguments = self.state().sees_arguments;
@@ -117,7 +103,7 @@ impl RabbitDriver {
         if before.is_none() || self.find_fault(operation).await?.is_none() {
             return Ok(());
         }
-        SystemClock.sleep(PATIENCE).await;
+        SystemClock.sleep(FAULT_GRACE_PERIOD).await;
         match self.find_fault(operation).await?.filter(|_| progress() == before) {
             None => {}
             Some(Fault::Forgotten) => self.leave_replaced_queue(),
@@ -144,7 +130,7 @@ impl RabbitDriver {
             // messages, which counts towards their delivery limit.
             let may_start_again = count.messages > 0 || is_certain && open.acks.unsettled.is_empty();
             // A single active consumer may be waiting for its turn.
-            let may_be_inactive = !open.planner.tenure().can_requeue();
+            let may_be_inactive = !open.planner.mode().can_requeue();
             match count.has_consumers {
                 false if may_start_again => Some(Fault::Forgotten),
                 false => Some(Fault::Silent),
@@ -167,7 +153,7 @@ impl RabbitDriver {
     async fn inspect(&self, operation: &'static str) -> Result<bool> {
         let known = self.setup();
         let found = inspect_again(&self.client, operation, &self.queue, Some(&known.profile));
-        let found = within(&SystemClock, INSPECTION_LIMIT, found).await.unwrap_or_else(|| {
+        let found = within(&SystemClock, INSPECTION_TIMEOUT, found).await.unwrap_or_else(|| {
             let text = "the queue is not responding; check that its nodes are running";
             Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
         })?;

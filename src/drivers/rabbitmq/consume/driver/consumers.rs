@@ -1,24 +1,23 @@
-//! Opens and closes the channel of a source, and starts and ends its consumers.
+//! Opens and closes the channel of a source, and starts and cancels its consumers.
+//!
+//! `prefetch.rs` decides when, and holds the driver's `changing` lock meanwhile. An *anchor* is a consumer with a
+//! prefetch of 1 and the lowest priority (`i32::MIN`), which keeps the broker from deleting an auto-delete or expiring
+//! queue.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::Consumer;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use tokio_util::task::AbortOnDropHandle;
 
-use super::watchdog::Vigil;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count_until;
 use crate::drivers::rabbitmq::connect::channel::Channel;
+use crate::drivers::rabbitmq::connect::count::{SETTLING_TIME, count_until};
 use crate::drivers::rabbitmq::connect::errors::classify;
-use crate::drivers::rabbitmq::consume::acks::SETTLING_TIME;
-use crate::drivers::rabbitmq::consume::consumer_tag::consumer_tag;
-use crate::drivers::rabbitmq::consume::ownership::Tenure;
-use crate::drivers::rabbitmq::consume::subscription::{Reading, Slot, Subscription};
+use crate::drivers::rabbitmq::consume::consumer_mode::ConsumerMode;
+use crate::drivers::rabbitmq::consume::subscription::{QueueRules, Slot, Subscription};
 use crate::drivers::rabbitmq::inspect::profile::Kind;
 use crate::drivers::rabbitmq::message::table;
 use crate::error::{Error, ErrorKind, Result};
@@ -26,16 +25,19 @@ use crate::message::Message;
 use crate::source::Destination;
 
 /// The time for which a queue can have messages, and not use the credit of its consumer.
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(5);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The room that a consumer tag has before its number: the 255 bytes of AMQP, minus a dash and ten digits.
+const LONGEST_START: usize = 244;
 
 impl RabbitDriver {
     /// Opens a channel without consumers.
-    pub(super) async fn open(&self, tenure: Tenure) -> Result<()> {
+    pub(super) async fn open(&self, mode: ConsumerMode) -> Result<()> {
         if let Access::Subscribed(topic) = &self.access {
             Box::pin(topic.prepare(&self.client)).await.map_err(|error| self.explain(error))?;
         }
         let setup = self.setup();
-        let reading = Reading {
+        let rules = QueueRules {
             safe_requeues: if self.counts_crashes() {
                 setup.profile.safe_requeues().min(Message::SUSPICIOUS)
             } else {
@@ -47,45 +49,16 @@ impl RabbitDriver {
             sees_arguments: setup.profile.declaration.is_some(),
             cancels_late_consumers: setup.profile.cancels_late_consumers(),
             keeps_log: setup.profile.keeps_log_behind_oldest(),
-            minds_late_returns: tenure == Tenure::Keyed && setup.profile.is_new_quorum_queue(),
+            checks_late_returns: mode == ConsumerMode::Keyed && setup.profile.is_new_quorum_queue(),
         };
-        let channel = self.client.consuming.channel().await?;
-        self.set_vigil(None);
+        let channel = self.client.consuming().channel().await?;
+        self.stop_watchdog();
         self.state().needs_rebind = true;
         let mut slot = self.lock();
-        let planner = slot.next_planner(tenure);
-        *slot = Slot::Open(Box::new(Subscription::new(
-            channel,
-            self.queue.clone(),
-            reading,
-            planner,
-            &self.slot,
-        )));
+        let planner = slot.next_planner(mode);
+        *slot =
+            Slot::Open(Box::new(Subscription::new(channel, self.queue.clone(), rules, planner, &self.slot)));
         Ok(())
-    }
-
-    /// Begins to probe the queue, if the source can move to another node.
-    pub(super) fn start_vigil(&self) -> Result<()> {
-        let (host, tenure) = self.on_open(|open| (Arc::clone(&open.channel.host), open.planner.tenure()))?;
-        let (setup, other_hosts) = (self.setup(), self.client.consuming.hosts_except(&host));
-        // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
-        let may_be_single = tenure.is_fixed() && setup.profile.may_be_single();
-        if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
-            self.set_vigil(Some(Vigil {
-                client: Arc::clone(&self.client),
-                queue: self.queue.clone(),
-                host,
-                other_hosts,
-                slot: Arc::downgrade(&self.slot),
-                changing: Arc::clone(&self.changing),
-            }));
-        }
-        Ok(())
-    }
-
-    pub(super) fn set_vigil(&self, vigil: Option<Vigil>) {
-        let task = vigil.map(|vigil| AbortOnDropHandle::new(tokio::spawn(vigil.keep())));
-        self.state().vigil = task;
     }
 
     /// Starts a consumer to which the broker pushes up to `limit` unsettled messages. It replaces an anchor.
@@ -97,11 +70,11 @@ impl RabbitDriver {
         self.cancel_except(Some(&tag), limit).await
     }
 
-    /// Stops the deliveries, except those to an anchor. Waits for the messages that are on their way.
+    /// Stops the deliveries, except those to an anchor. Waits for the messages that are in transit.
     pub(super) async fn unsubscribe(&self) -> Result<()> {
-        match self.on_open(|open| (open.planner.tenure(), open.is_anchored())) {
-            Ok((Tenure::Anchored, true)) | Err(_) => Ok(()),
-            Ok((Tenure::Anchored, false)) => {
+        match self.on_open(|open| (open.planner.mode(), open.is_anchored())) {
+            Ok((ConsumerMode::Anchored, true)) | Err(_) => Ok(()),
+            Ok((ConsumerMode::Anchored, false)) => {
                 let anchor = self.add_consumer(1, i32::MIN).await?;
                 self.cancel_except(Some(&anchor), 0).await
             }
@@ -114,17 +87,14 @@ impl RabbitDriver {
     /// Starts a consumer beside the others, and returns its tag. After an error, the caller must close the channel.
     /// Otherwise, lapin could start the consumer later.
     pub(super) async fn add_consumer(&self, limit: usize, priority: i32) -> Result<ShortString> {
-        let channel = self.on_open(|open| {
-            open.is_starting = true;
-            open.channel.clone()
-        })?;
+        let channel = self.on_open(Subscription::begin_consumer)?;
         let own_timeout = self.on_open(|open| open.planner.own_timeout())?;
         let arguments = consumer_arguments(priority, own_timeout);
         let operation = if self.state().is_claiming { "claim" } else { "receive" };
         let start = SystemClock.now();
         let tag = self.next_tag();
-        let consumer = match self.own_queue(&channel, operation).await {
-            Ok(()) => channel.answer(operation, self.consume(&channel, tag, limit, arguments)).await,
+        let consumer = match self.ensure_ownership(&channel, operation).await {
+            Ok(()) => channel.call(operation, self.consume(&channel, tag, limit, arguments)).await,
             Err(error) => Err(error),
         };
         let consumer = consumer.map_err(|error| {
@@ -133,16 +103,16 @@ impl RabbitDriver {
                 self.state().renamed += 1;
             }
             if error.kind() == ErrorKind::Timeout {
-                self.client.consuming.leave(&channel.host); // it may be cut off from its cluster
+                self.client.consuming().leave(channel.host()); // it may be cut off from its cluster
             }
             self.explain(error)
         })?;
         if self.state().note_consumer() {
-            self.client.restorer.rebind(&self.queue);
+            self.client.restorer().rebind(&self.queue);
         }
         let tag = consumer.tag();
         self.on_open(|open| open.add(consumer, priority, SystemClock.now() - start))?;
-        self.rebind_way().await;
+        self.rebind_delay_path().await;
         Ok(tag)
     }
 
@@ -152,11 +122,11 @@ impl RabbitDriver {
         consumer_tag(self.options.consumer_tag.as_deref(), state.handler_name.as_deref(), number)
     }
 
-    /// Completes an error of subscribing. A source that has opened tries again after each of them.
+    /// Adds the queue to an error, and notes a missing queue. Once the source has opened, each error becomes transient.
     pub(super) fn explain(&self, mut error: Error) -> Error {
         if error.kind() == ErrorKind::NotFound {
             self.state().note_missing_queue();
-            error = self.client.restorer.refusal_of(&self.queue).unwrap_or(error);
+            error = self.client.restorer().refusal_of(&self.queue).unwrap_or(error);
         }
         let is_transient = error.is_transient() || !self.state().is_claiming;
         let is_named = error.has_context("queue", &self.queue);
@@ -177,7 +147,7 @@ impl RabbitDriver {
         channel.basic_consume((&*self.queue()).into(), tag, options, arguments).await
     }
 
-    /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are on their way.
+    /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are in transit.
     pub(super) async fn cancel_except(&self, stays: Option<&ShortString>, limit: usize) -> Result<()> {
         let has_withheld_acks = stays.is_none() && Box::pin(self.await_dead_letters_in_flight()).await?;
         let (tags, channel) = self.on_open(|open| {
@@ -191,7 +161,7 @@ impl RabbitDriver {
             self.wait_until(|open| open.consumers() <= usize::from(stays.is_some())).await;
             Ok(())
         };
-        channel.answer("release", cancelled).await?;
+        channel.call("release", cancelled).await?;
         self.on_open(|open| {
             open.planner.note_limit(limit);
             if has_withheld_acks {
@@ -200,13 +170,13 @@ impl RabbitDriver {
         })
     }
 
-    /// Withholds the acks of a dead-letter queue until no letter is on its way. Returns false for any other queue.
+    /// Withholds the acks of a dead-letter queue until no letter is in transit. Returns false for any other queue.
     ///
     /// The broker returns a delivery that crosses a cancel, and so drops a letter that has exceeded a delivery limit.
     async fn await_dead_letters_in_flight(&self) -> Result<bool> {
         let is_quorum = self.setup().profile.kind != Kind::Classic;
         let channel = self.on_open(|open| {
-            let is_needed = is_quorum && open.reading.has_dead_letters;
+            let is_needed = is_quorum && open.rules.has_dead_letters;
             open.acks.are_withheld |= is_needed;
             is_needed.then(|| open.channel.clone())
         })?;
@@ -215,17 +185,19 @@ impl RabbitDriver {
             biased;
             () = self.wait_until(|open| open.credit() == 0) => {}
             // The queue has sent all that it had before this reply.
-            _ = count_until(&channel, &self.queue, ARRIVAL_LIMIT, |found| found.message_count() == 0) => {}
+            _ = count_until(&channel, &self.queue, ARRIVAL_TIMEOUT, |found| found.message_count() == 0) => {}
         }
         Ok(true)
     }
 
     /// Closes the channel, and deletes an exclusive queue.
+    ///
+    /// First requeues the pushed messages where closing the channel would count against them as a failed delivery.
     pub(super) async fn end(&self) -> Result<()> {
-        self.set_vigil(None);
+        self.stop_watchdog();
         let exclusive = !matches!(self.access, Access::Shared);
-        if exclusive && self.lock().open().is_none() && self.client.consuming.current().is_some() {
-            let _ = self.occupy().await; // The queue outlives its channel, but not its connection.
+        if exclusive && self.lock().open().is_none() && self.client.consuming().current().is_some() {
+            let _ = self.create_and_consume().await; // The queue outlives its channel, but not its connection.
         }
         if self.setup().profile.kind != Kind::Classic {
             // A failure or a silent broker also shows when the channel closes.
@@ -233,7 +205,7 @@ impl RabbitDriver {
         } else if self
             .lock()
             .open()
-            .is_some_and(|open| !open.has_ended() && open.failures() >= Some(open.reading.safe_requeues))
+            .is_some_and(|open| !open.has_ended() && open.failures() >= Some(open.rules.safe_requeues))
         {
             let _ = within(&SystemClock, SETTLING_TIME * 2, self.requeue_suspects()).await;
         }
@@ -262,7 +234,7 @@ impl RabbitDriver {
             let target =
                 setup.profile.declaration.as_ref().and_then(|found| found.dead_letter_target(&self.queue));
             let destination = target.map_or(Destination::Unknown, Destination::from);
-            subscription.last_deliveries.log_unsettled(&self.queue, &destination, &subscription.acks);
+            subscription.log_last_deliveries(&destination);
         }
         Ok(())
     }
@@ -275,17 +247,17 @@ impl RabbitDriver {
 
     /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.
     async fn leave_quorum_queue(&self) -> Result<()> {
-        let (channel, tenure) = self.on_open(|open| {
+        let (channel, mode) = self.on_open(|open| {
             open.resume_acks();
-            (open.channel.clone(), open.planner.tenure())
+            (open.channel.clone(), open.planner.mode())
         })?;
         if !self.plan(|planner, situation| planner.leaves_by_closing(situation))? {
             self.cancel_except(None, 0).await?;
             let messages = self.on_open(|open| {
-                open.planner.decide(Tenure::Free);
+                open.planner.decide(ConsumerMode::Free);
                 open.pushed.len()
             })?;
-            if tenure == Tenure::Fixed && self.setup().profile.may_be_single() && messages > 0 {
+            if mode == ConsumerMode::Fixed && self.setup().profile.may_be_single() && messages > 0 {
                 tracing::warn!(
                     target: LOG, queue = self.queue, messages,
                     "the next active consumer may receive messages out of order, because prefetched messages \
@@ -293,14 +265,10 @@ impl RabbitDriver {
                 );
             }
             self.requeue_pushed(0).await?;
-        } else if tenure == Tenure::Keyed {
+        } else if mode == ConsumerMode::Keyed {
             self.warn_about_hidden_limit();
         }
-        let limit = self.on_open(|open| {
-            // The next redrive or purge ends after the number of dead letters that the queue reports.
-            let must_arrive = open.burst.is_long() || open.reading.has_dead_letters;
-            open.burst.time_left(SystemClock.now()).filter(|_| must_arrive)
-        })?;
+        let limit = self.on_open(|open| open.settling_time())?;
         if let Some(limit) = limit {
             // The queue counts a cancelled consumer until all its messages are settled.
             count_until(&channel, &self.queue, limit, |found| found.consumer_count() == 0).await;
@@ -313,4 +281,28 @@ fn consumer_arguments(priority: i32, own_timeout: Option<i64>) -> FieldTable {
     let priority = (priority != 0).then_some(("x-priority", AMQPValue::LongInt(priority)));
     let timeout = own_timeout.map(|millis| ("x-consumer-timeout", AMQPValue::LongLongInt(millis)));
     table(priority.into_iter().chain(timeout))
+}
+
+/// Returns a consumer tag, from which an operator can tell which program holds a message. It starts with the program's
+/// `own` tag, or else with the names of the handler and the host.
+///
+/// The number makes it sort after the tags of earlier consumers. When a channel ends, a quorum queue of RabbitMQ 3 returns
+/// the messages of its consumers in that order.
+pub(in crate::drivers::rabbitmq) fn consumer_tag(
+    own: Option<&str>,
+    handler: Option<&str>,
+    number: u32,
+) -> ShortString {
+    let start = own.map_or_else(|| with_host(handler.unwrap_or("windlass")), str::to_owned);
+    format!("{}-{number:010}", &start[..start.floor_char_boundary(LONGEST_START)]).into()
+}
+
+fn with_host(name: &str) -> String {
+    whoami::hostname().map_or_else(|_| name.to_owned(), |host| format!("{name}@{host}"))
+}
+
+#[test]
+fn a_long_name_is_cut_between_characters() {
+    let tag = consumer_tag(None, Some(&"€".repeat(100)), 7);
+    assert_eq!(tag.as_str(), format!("{}-0000000007", "€".repeat(81)));
 }

@@ -1,4 +1,6 @@
-//! Replaces a delivery with a copy, and creates the queue for it.
+//! Publishes the copy that replaces a delivery: a retry, a requeue that must not count, or a dead letter.
+//!
+//! The original is acked only after the broker has confirmed its copy. If the copy fails, the original stays unsettled.
 
 use std::time::{Duration, Instant};
 
@@ -11,26 +13,26 @@ use crate::drivers::rabbitmq::connect::errors::{
     alarm, is_at_connection_limit, is_at_queue_limit, lacks_permission,
 };
 use crate::drivers::rabbitmq::consume::subscription::Token;
-use crate::drivers::rabbitmq::delay::wait_queues::Journey;
-use crate::drivers::rabbitmq::delay::{Group, Sender, Way, WayBuilder};
+use crate::drivers::rabbitmq::delay::{DelayPath, DelayPathBuilder, Group, Sender};
 use crate::drivers::rabbitmq::publish::publisher::Target;
 use crate::drivers::rabbitmq::restore::Via;
 use crate::drivers::rabbitmq::restore::lock::LastSeen;
+use crate::drivers::rabbitmq::wait_queues::{PathMessage, group_for};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
 
 /// The time for which a refused command is not sent again.
 const REFUSAL_TIME: Duration = Duration::from_secs(20);
 
-/// The time after which a copy that is not confirmed looks for an alarm.
+/// The interval at which an unconfirmed copy checks for a memory or disk alarm.
 const ALARM_POLL: Duration = Duration::from_millis(250);
 
-/// The state that the copies of a source share.
+/// The recent refusals, one for each permission that copies need, and the last check of the dead-letter queue.
 #[derive(Default)]
 pub(super) struct Copies {
     publishing_to_queues: Refusal,
     publishing_to_exchange: Refusal,
-    publishing_on_way: Refusal,
+    publishing_on_path: Refusal,
     creating_dead_letter_queue: Refusal,
     dead_letter_queue: LastSeen,
 }
@@ -40,6 +42,7 @@ pub(super) struct Copies {
 struct Refusal(Mutex<Option<(Instant, Error)>>);
 
 impl Refusal {
+    /// Runs `command`, unless the broker has refused it within [`REFUSAL_TIME`]. Returns that error again instead.
     async fn guard(&self, command: impl Future<Output = Result<()>>) -> Result<()> {
         let last = || self.0.lock();
         if let Some((_, error)) = last().as_ref().filter(|(end, _)| SystemClock.now() < *end) {
@@ -71,19 +74,19 @@ impl RabbitDriver {
     pub(super) async fn return_copy(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
         self.with(token, |_| ())?;
         let queue = &*self.queue();
-        if delay.is_zero() && !Way::is_needed(queue, copy) {
+        if delay.is_zero() && !DelayPath::is_needed(queue, copy) {
             self.publish_copy(Target::Queue(queue), copy).await?;
             return self.ack_original(token);
         }
         let group = match self.is_temporary() {
             // If a node is down, the wait queues of an earlier connection may be, too.
             true => Group::Temporary(token.generation),
-            false => Group::for_message(copy, self.client.consuming.version()),
+            false => group_for(copy, self.client.consuming().version()),
         };
-        let way = Way::new(queue, delay, group);
-        let journey = Journey::new(&way, copy);
-        let publish = || self.publish_copy(journey.target(), &journey.message);
-        self.client.ways.send(&way, Sender::Source, self.client.commands(queue), publish).await?;
+        let path = DelayPath::new(queue, delay, group);
+        let routed = PathMessage::new(&path, copy);
+        let publish = || self.publish_copy(routed.target(), &routed.message);
+        self.client.delay_paths().send(&path, Sender::Source, self.client.commands(queue), publish).await?;
         self.ack_original(token)
     }
 
@@ -96,18 +99,18 @@ impl RabbitDriver {
         }
     }
 
-    /// Lets waiting messages reach a queue that may have been replaced. A user who may not bind it gets the error at the
-    /// first retry.
-    pub(super) async fn rebind_way(&self) {
+    /// Binds the queue to the exchange through which its delayed messages return, once for each channel. The queue may
+    /// have been replaced, and so have lost that binding. A user who may not bind it gets the error at the first retry.
+    pub(super) async fn rebind_delay_path(&self) {
         if !std::mem::take(&mut self.state().needs_rebind) {
             return;
         }
         let commands = self.client.commands(&self.queue);
         let bound = match self.access {
-            Access::Claimed => Box::pin(WayBuilder::claim(&self.queue, commands)).await,
+            Access::Claimed => Box::pin(DelayPathBuilder::claim(&self.queue, commands)).await,
             // The tools read dead letters with few permissions.
             Access::Shared if self.options.dead_letters_of(&self.queue) != self.queue => {
-                Box::pin(WayBuilder::rebind(&self.queue, commands)).await
+                Box::pin(DelayPathBuilder::rebind(&self.queue, commands)).await
             }
             _ => Ok(()),
         };
@@ -120,9 +123,11 @@ impl RabbitDriver {
         }
     }
 
-    /// Deletes the exchange that [`rebind_way`](Self::rebind_way) has created for a claimed queue.
+    /// Deletes the exchange that [`rebind_delay_path`](Self::rebind_delay_path) has created for a claimed queue.
     pub(super) async fn release_claim(&self) {
-        if let Err(error) = WayBuilder::release_claim(&self.queue, self.client.commands(&self.queue)).await {
+        if let Err(error) =
+            DelayPathBuilder::release_claim(&self.queue, self.client.commands(&self.queue)).await
+        {
             tracing::debug!(
                 target: LOG, queue = self.queue, error = %Escaped(Chain(&error)),
                 "the exchange for delayed messages stays for the next owner"
@@ -159,22 +164,23 @@ impl RabbitDriver {
         }
     }
 
+    /// Publishes with a confirm. During an alarm, fails instead of waiting.
     pub(super) async fn publish_copy(&self, target: Target<'_>, copy: &Message) -> Result<()> {
         let refusal = match target {
             Target::Queue(_) => &self.copies.publishing_to_queues,
-            Target::Through { .. } => &self.copies.publishing_on_way,
+            Target::Through { .. } => &self.copies.publishing_on_path,
             _ => &self.copies.publishing_to_exchange,
         };
         // The broker reports an alarm only after a publish, whose confirmation comes when the alarm has ended.
         let blocked = async {
-            while !self.client.publisher.is_blocked() {
+            while !self.client.publisher().is_blocked() {
                 SystemClock.sleep(ALARM_POLL).await;
             }
         };
         let published = tokio::select! {
             biased;
             () = blocked => Err(alarm("settle")),
-            published = refusal.guard(Box::pin(self.client.publisher.publish_copy(target, copy))) => published,
+            published = refusal.guard(Box::pin(self.client.publisher().publish_copy(target, copy))) => published,
         };
         match target {
             // All queues share one permission, so a standing refusal can come from another one.

@@ -1,12 +1,17 @@
 //! Publishes dead letters: to a queue, or through the dead-letter exchange of their queue.
 //!
-//! The broker deletes a rejected message if its exchange leads nowhere, and AMQP shows neither policies nor bindings. So
-//! dead letters are published, with a confirmation. They are [rejected](super::rejecting) only if the user may not publish.
+//! The broker deletes a rejected message if its exchange leads nowhere, and AMQP shows neither policies nor bindings.
+//! So dead letters are published, with a confirm. They are [rejected](RabbitDriver::reject_letter) only if the source
+//! has `native_dead_letters`, and its user may not publish them.
+
+use std::time::Duration;
 
 use super::RabbitDriver;
+use crate::broker::topology::standard::DEAD_LETTER_KEY;
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::connect::count::count_until;
 use crate::drivers::rabbitmq::connect::errors::lacks_permission;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
@@ -20,8 +25,11 @@ use crate::source::{DeadLetter, SourceOptions};
 /// The header of a dead letter that the broker has routed back to its queue. Unlike `x-death`, it outlasts retries.
 const RETURNED: &str = "windlass-dead-letter-returned";
 
+/// The time in which the first rejected message must reach the dead-letter queue.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl Client {
-    /// Returns the way of the dead letters of `queue`. Their default queue is named after `stem`.
+    /// Decides where the dead letters of `queue` go. Their default queue is named after `stem`.
     pub(super) fn plan_dead_letters(
         &self,
         queue: &str,
@@ -31,7 +39,7 @@ impl Client {
     ) -> DeadLetterPlan {
         let found =
             profile.and_then(|profile| profile.declaration.as_ref()).filter(|_| options.native_dead_letters);
-        self.restorer.with_record(|record| {
+        self.restorer().with_record(|record| {
             let declared = record.queue(queue).map(|spec| &spec.arguments);
             let arguments = found.map(|found| &found.arguments).or(declared);
             DeadLetterPlan::new(queue, dead_letter_queue(stem), options, arguments)
@@ -70,7 +78,7 @@ impl Client {
         let asks_broker = options.native_dead_letters && options.dead_letter_queue.is_none();
         let profile = if asks_broker { Some(inspect(self, FIND, queue).await?) } else { None };
         let plan = self.plan_dead_letters(queue, queue, options, profile.as_ref());
-        let found = self.restorer.with_record(|record| plan.queue_for_tools(record));
+        let found = self.restorer().with_record(|record| plan.queue_for_tools(record));
         if asks_broker && !self.may_exist(FIND, &found).await? {
             return Err(unknown_destination(FIND));
         }
@@ -114,7 +122,7 @@ impl RabbitDriver {
         let mut letter = letter.with_headers(headers).with_attempt(1).with_unsettled_deliveries(0);
         loop {
             self.with(token, |_| ())?;
-            let route = self.client.restorer.with_record(|record| plan.route(&letter, record));
+            let route = self.client.restorer().with_record(|record| plan.route(&letter, record));
             match Box::pin(self.publish_letter(plan, route.filter(|_| !has_returned), &letter)).await {
                 Ok(()) => return self.ack_original(token),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
@@ -181,5 +189,55 @@ impl RabbitDriver {
             headers.insert("windlass-headers-dropped", true);
         }
         Some(letter.clone().with_headers(headers))
+    }
+
+    /// Rejects a dead letter. Returns the `refusal` of its copy instead if it might not arrive.
+    ///
+    /// The broker confirms no rejection, and drops a message that it cannot route. So the first one must be seen to
+    /// arrive.
+    pub(super) async fn reject_letter(
+        &self,
+        plan: &DeadLetterPlan,
+        token: &Token,
+        letter: &Message,
+        refusal: Error,
+    ) -> Result<()> {
+        let setup = self.setup();
+        // The broker would route a rerouted message by the name of its queue, for which there may be no binding.
+        if token.is_rerouted && setup.profile.text(DEAD_LETTER_KEY).is_none() {
+            return Err(refusal);
+        }
+        let mut is_first = false;
+        let works = setup.rejecting_works.get_or_try_init(|| {
+            is_first = true;
+            self.reject_first(plan.required_queue().unwrap_or(&plan.queue), token, letter)
+        });
+        if !*works.await? {
+            return Err(refusal);
+        }
+        plan.note(letter, true);
+        if is_first { Ok(()) } else { self.with(token, |open| open.reject(token.tag)) }
+    }
+
+    /// Rejects a message if its arrival can be checked. Returns true if further messages may be rejected.
+    async fn reject_first(&self, queue: &str, token: &Token, letter: &Message) -> Result<bool> {
+        let before = match self.client.count("settle", queue).await {
+            Err(error) if is_out_of_reach(&error) => return Ok(false),
+            found => found?,
+        };
+        let channel = self.client.consuming().channel().await?;
+        self.with(token, |open| open.reject(token.tag))?;
+        let has_grown = |found: &lapin::Queue| u64::from(found.message_count()) > before.messages;
+        if count_until(&channel, queue, ARRIVAL_TIMEOUT, has_grown).await.is_some() {
+            return Ok(true);
+        }
+        tracing::error!(
+            target: LOG,
+            queue = self.queue,
+            id = letter.id(),
+            "a dead letter may have been lost, because it did not appear in dead-letter queue {queue:?} \
+             after it was rejected; check the dead-letter exchange and its bindings"
+        );
+        Ok(before.has_consumers)
     }
 }

@@ -1,4 +1,7 @@
 //! Applies the settings of `create_keyed_queue`, and warns if the queue or its messages cannot keep that promise.
+//!
+//! A keyed queue is a quorum queue with a single active consumer, which handles the messages of each key in order. A
+//! user who may not configure the queue cannot see its arguments, so several warnings rest on indirect signs.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,7 +10,7 @@ use std::sync::{Once, OnceLock};
 use super::RabbitDriver;
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
-use crate::drivers::rabbitmq::consume::ownership::Tenure;
+use crate::drivers::rabbitmq::consume::consumer_mode::ConsumerMode;
 use crate::drivers::rabbitmq::consume::subscription::Token;
 use crate::drivers::rabbitmq::inspect::profile::Profile;
 use crate::engine::Findings;
@@ -67,9 +70,9 @@ impl RabbitDriver {
         self.keys.are_expected && profile.obstacle_to_keys().is_none()
     }
 
-    /// Returns the tenure of a consumer that must stay active.
-    pub(super) fn fixed_tenure(&self) -> Tenure {
-        if self.is_keyed(&self.setup().profile) { Tenure::Keyed } else { Tenure::Fixed }
+    /// Returns the mode of a consumer that must stay active.
+    pub(super) fn fixed_mode(&self) -> ConsumerMode {
+        if self.is_keyed(&self.setup().profile) { ConsumerMode::Keyed } else { ConsumerMode::Fixed }
     }
 
     pub(super) fn retry_limits(&self, profile: &Profile) -> RetryLimits {

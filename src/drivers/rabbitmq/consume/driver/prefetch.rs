@@ -1,27 +1,39 @@
-//! Carries out the steps of the [`Planner`](crate::drivers::rabbitmq::consume::prefetch::Planner), which adapt the number of messages that the
-//! broker may push.
+//! Adapts the number of messages that the broker may push to the engine's demand, down to none for a pause or a
+//! shutdown.
 //!
-//! Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in memory until its copy is published.
+//! The [`Planner`](crate::drivers::rabbitmq::consume::planner::Planner) chooses each [`Step`], and this file sends its
+//! commands. AMQP needs a new consumer for each new prefetch. A message that is in transit when its consumer is
+//! cancelled *crosses* the cancel: a quorum queue takes it back, which can reorder it. So several steps first withhold
+//! acks, until the broker has no credit left.
+//!
+//! Callers hold the driver's `changing` lock. Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in
+//! memory until its copy is published.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lapin::options::BasicGetOptions;
 
 use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::rabbitmq::client::count;
-use crate::drivers::rabbitmq::consume::ownership::{Tenure, successor_priority};
-use crate::drivers::rabbitmq::consume::prefetch::{Reason, Replacement, Step};
+use crate::drivers::rabbitmq::LOG;
+use crate::drivers::rabbitmq::connect::count::count;
+use crate::drivers::rabbitmq::consume::consumer_mode::{ConsumerMode, successor_priority};
+use crate::drivers::rabbitmq::consume::planner::{Reason, Replacement, Step};
+use crate::drivers::rabbitmq::consume::requeues::Round;
 use crate::drivers::rabbitmq::consume::subscription::Subscription;
 use crate::drivers::rabbitmq::inspect::profile::{Kind, Profile};
+use crate::drivers::rabbitmq::rules::{REQUEUED_OUT_OF_ORDER, STEP_TIMEOUT, take_requeued};
 use crate::engine::{Action, Credit, Driver, SortedQueue};
 use crate::error::{ErrorKind, Result};
+use crate::message::Message;
+use crate::source::Prefetch;
 
 /// A queue that pushes nothing for this time, although it may, is taken to be empty.
 const QUIET: Duration = Duration::from_millis(250);
 
 impl RabbitDriver {
+    /// Opens a channel if one is needed, and takes the planner's steps. After an error, the caller must close the
+    /// channel.
     pub(super) async fn adapt(&self, demand: Credit) -> Result<()> {
         if demand.count > 0 && self.lock().open().is_none() {
             Box::pin(self.start(demand)).await?;
@@ -45,7 +57,7 @@ impl RabbitDriver {
         let mut slot = self.lock();
         let open = slot.open()?;
         // The commands for dead letters rely on the order of the broker.
-        let is_free = open.planner.tenure() == Tenure::Free && !open.reading.has_dead_letters;
+        let is_free = open.planner.mode() == ConsumerMode::Free && !open.rules.has_dead_letters;
         (is_free && !open.pushed.has_overflow()).then(|| SortedQueue { scale, pushed: open.pushed.len() })
     }
 
@@ -66,33 +78,36 @@ impl RabbitDriver {
 
     /// Opens a channel, and starts its first consumer unless a replacement does that.
     async fn start(&self, demand: Credit) -> Result<()> {
-        self.client.restorer.prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
+        self.client.restorer().prepare_queue(&self.queue).await.map_err(|error| self.explain(error))?;
         self.inspect_if_outdated().await?;
-        let tenure = match Tenure::of(&self.setup().profile, demand.limits.ordered) {
-            Tenure::Fixed => self.fixed_tenure(),
+        let mode = match ConsumerMode::of(&self.setup().profile, demand.limits.ordered) {
+            ConsumerMode::Fixed => self.fixed_mode(),
             other => other,
         };
-        self.open(tenure).await?;
-        self.client.has_logged_outage.store(false, Ordering::Relaxed);
-        match tenure {
-            Tenure::Free | Tenure::Anchored => {}
-            Tenure::Fixed | Tenure::Keyed => self.subscribe(self.first_fixed_limit(demand)?).await?,
-            Tenure::AnchoredOrFixed => drop(self.add_consumer(1, 0).await?),
-            Tenure::FreeOrFixed => self.test_quorum_queue(demand).await?,
+        self.open(mode).await?;
+        self.client.end_outage();
+        match mode {
+            ConsumerMode::Free | ConsumerMode::Anchored => {}
+            ConsumerMode::Fixed | ConsumerMode::Keyed => {
+                self.subscribe(self.first_fixed_limit(demand)?).await?
+            }
+            ConsumerMode::AnchoredOrFixed => drop(self.add_consumer(1, 0).await?),
+            ConsumerMode::FreeOrFixed => self.test_quorum_queue(demand).await?,
         }
-        self.start_vigil()
+        self.start_watchdog()
     }
 
-    /// Fetches the first message without a consumer. A quorum queue with a single active consumer refuses that.
+    /// Finds out whether a quorum queue with hidden arguments has a single active consumer. Such a queue refuses
+    /// `basic.get`, so this fetches the first message with that.
     async fn test_quorum_queue(&self, demand: Credit) -> Result<()> {
         let channel = self.on_open(|open| open.channel.clone())?;
         let got = channel.basic_get(self.queue.as_str().into(), BasicGetOptions::default());
-        match channel.answer("receive", got).await {
+        match channel.call("receive", got).await {
             Ok(got) => {
                 self.warn_about_shared_queue();
                 let setup = self.setup();
                 let must_return = self.on_open(|open| {
-                    open.planner.decide(Tenure::Free);
+                    open.planner.decide(ConsumerMode::Free);
                     open.planner.follow(demand.limits, &setup.profile);
                     got.into_iter().for_each(|got| open.accept(got.delivery, 0));
                     // Only a consumer can turn the timeout off. But a requeue can break an order: it puts the message behind
@@ -103,29 +118,32 @@ impl RabbitDriver {
             }
             Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {
                 self.keys.note_hidden_single_consumer(demand.limits.ordered);
-                self.open(self.fixed_tenure()).await?;
+                self.open(self.fixed_mode()).await?;
                 self.subscribe(self.first_fixed_limit(demand)?).await
             }
             Err(error) => Err(self.explain(error)),
         }
     }
 
-    /// Offers the first message to a second consumer with a higher priority. A classic queue with a single active
-    /// consumer passes it to the first one again. If it does not return, the next message decides.
+    /// Finds out whether a classic queue with hidden arguments has a single active consumer.
+    ///
+    /// Requeues the first message, and offers it to a second consumer with a higher priority. Such a queue passes it to
+    /// the first consumer again. If it does not return, the next message decides.
     async fn test_classic_queue(&self, demand: Credit) -> Result<()> {
         let first = self.on_open(|open| open.oldest_tag())?;
         self.add_consumer(1, i32::MAX - 1).await?;
         self.requeue_pushed(0).await?;
         within(&SystemClock, QUIET * 8, self.wait_until(|open| !open.pushed.is_empty())).await;
+        // Has the second consumer received a message, and has none arrived at all?
         match self.on_open(|open| (open.newest_has_delivered(), open.pushed.is_empty()))? {
             (true, _) => {
-                self.on_open(|open| open.planner.decide(Tenure::Anchored))?;
+                self.on_open(|open| open.planner.decide(ConsumerMode::Anchored))?;
                 self.unsubscribe().await?;
                 self.requeue_pushed(0).await // the first message may have been overtaken
             }
             (false, true) => self.cancel_except(first.as_ref(), 0).await,
             (false, false) => {
-                self.on_open(|open| open.planner.decide(Tenure::Fixed))?;
+                self.on_open(|open| open.planner.decide(ConsumerMode::Fixed))?;
                 let limit = self.first_fixed_limit(demand)?;
                 if !self.setup().profile.is_other_product {
                     return self.hand_over(limit).await;
@@ -139,7 +157,7 @@ impl RabbitDriver {
 
     async fn replace_consumer(&self, replacement: Replacement) -> Result<()> {
         let setup = self.setup();
-        self.use_up_credit(|open| open.planner.minds_crossing(&setup.profile)).await;
+        self.use_up_credit(|open| open.planner.must_avoid_crossing(&setup.profile)).await;
         self.unsubscribe().await?;
         self.requeue_pushed(if replacement.returns_surplus { 0 } else { usize::MAX }).await?;
         let limit =
@@ -178,7 +196,7 @@ impl RabbitDriver {
         Ok(())
     }
 
-    /// If it `is_needed`, withholds acks until no message is on its way. They resume when the consumer has ended.
+    /// If it `is_needed`, withholds acks until no message is in transit. They resume when the consumer has ended.
     pub(super) async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
         let end = after(SystemClock.now(), QUIET * 8);
         while let Some(credit @ 1..) = self.withhold_acks_if(&is_needed)
@@ -206,8 +224,8 @@ impl RabbitDriver {
         });
         self.requeue_beyond(keep).await?;
         let Some(channel) = anchored else { return Ok(()) };
-        // A later message can be on its way to the anchor. It has arrived after a reply of the queue and one of the channel.
-        channel.answer("release", count(&channel, &self.queue)).await?;
+        // A later message can be in transit to the anchor. It has arrived after a reply of the queue and one of the channel.
+        channel.call("release", count(&channel, &self.queue)).await?;
         self.on_open(|open| open.round_trip("release"))?.await?;
         self.requeue_beyond(0).await
     }
@@ -220,4 +238,60 @@ impl RabbitDriver {
         let requeued: Vec<_> = surplus.into_iter().flatten().map(|token| (token, Action::Requeue)).collect();
         self.settle(&requeued).await.map(drop)
     }
+
+    /// Ends the consumer. `flush` requeues the pushed messages later, after the older ones.
+    ///
+    /// A quorum queue redelivers in the order of the requeues. So an ordered source that holds only some of the
+    /// messages which an earlier one has requeued first takes the rest, or else warns.
+    pub(super) async fn stop_deliveries(&self, limits: Prefetch) -> Result<()> {
+        let was_consuming = self.lock().open().is_some_and(|open| open.planner.is_consuming());
+        self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
+        self.unsubscribe().await?;
+        if !(limits.ordered
+            && was_consuming
+            && self.lock().open().is_some_and(|open| is_among_requeued(open)))
+        {
+            return Ok(());
+        }
+        let setup = self.setup();
+        let keeps_order = match Round::of(&setup.profile) {
+            Round::Unlimited => true,
+            Round::PerConsumer if !setup.profile.delays_requeues() => {
+                // Above the limit in bytes, only their tags are kept.
+                self.on_open(|open| open.pushed.set_limit(limits.with_ordered(false)))?;
+                take_requeued(|most| self.take_step(most)).await?
+            }
+            // Each further requeue would delay its message, or count towards the delivery limit.
+            _ => self.on_open(|open| open.has_own_returns_back)? || self.count_ready().await? == 0,
+        };
+        if !keeps_order {
+            tracing::warn!(target: LOG, queue = self.queue, "{REQUEUED_OUT_OF_ORDER}");
+        }
+        Ok(())
+    }
+
+    /// Takes up to `most` messages. Returns true if further requeued ones may follow.
+    async fn take_step(&self, most: usize) -> Result<bool> {
+        let ready = self.count_ready().await?;
+        // With no more credit than messages, none is in transit when the consumer ends.
+        self.subscribe(ready.min(most)).await?;
+        within(&SystemClock, STEP_TIMEOUT, self.wait_until(|open| open.credit() == 0)).await;
+        self.unsubscribe().await?;
+        self.on_open(|open| open.planner.may_have_returns() && ready > most)
+    }
+
+    async fn count_ready(&self) -> Result<usize> {
+        let channel = self.on_open(|open| open.channel.clone())?;
+        Ok(channel.call("release", count(&channel, &self.queue())).await?.message_count() as usize)
+    }
+}
+
+/// Returns true if the source holds some requeued messages, and the queue may have others.
+///
+/// Suspects are left out, because a crash would count against each further message that the source has taken.
+fn is_among_requeued(open: &Subscription) -> bool {
+    open.planner.may_have_returns()
+        && !open.acks.unsettled.is_empty()
+        && !open.rules.has_dead_letters
+        && open.failures() < Some(Message::SUSPICIOUS)
 }

@@ -1,4 +1,7 @@
 //! Settles deliveries: with an ack, a requeue, or a copy and an ack.
+//!
+//! RabbitMQ can neither delay nor change a delivery. So a retry or a dead letter is published as a copy, and the
+//! original is acked only after the confirm. A crash in between duplicates the message, and never loses it.
 
 use std::time::Duration;
 
@@ -7,7 +10,7 @@ use futures::future::join_all;
 use super::{Access, RabbitDriver};
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count_until;
+use crate::drivers::rabbitmq::connect::count::count_until;
 use crate::drivers::rabbitmq::consume::requeues::{LONGEST_REQUEUE, Round};
 use crate::drivers::rabbitmq::consume::subscription::{Subscription, Token};
 use crate::drivers::rabbitmq::inspect::profile::is_requeued_as_copy;
@@ -18,6 +21,8 @@ use crate::message::Message;
 use crate::source::{Cause, DeadLetter, Destination};
 
 impl RabbitDriver {
+    /// Returns one result for each entry, in their order. `Stale` means that the delivery is settled already, or its
+    /// channel is lost.
     pub(super) async fn settle_batch(&self, batch: &[(Token, Action)]) -> Vec<Result<()>> {
         if matches!(self.access, Access::Shared) && self.failing.is_due(batch, SystemClock.now()) {
             Box::pin(self.failing.declare(&self.client, &self.queue)).await;
@@ -55,10 +60,10 @@ impl RabbitDriver {
         join_all(batch.iter().map(|(token, action)| self.settle_one(token, action))).await
     }
 
-    /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues). Requeues have no reply, so each round waits until the
-    /// queue has grown by the last one.
+    /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues). Requeues have no reply, so each round
+    /// waits until the queue has grown by the last one.
     async fn settle_in_order(&self, mut batch: &[(Token, Action)]) -> Vec<Result<()>> {
-        let round = self.setup().profile.requeue_round();
+        let round = Round::of(&self.setup().profile);
         let end = after(SystemClock.now(), LONGEST_REQUEUE);
         let mut results = Vec::new();
         let mut length = self.grown_by(0, 0).await;
@@ -102,15 +107,17 @@ impl RabbitDriver {
         }
     }
 
+    /// Requeues a delivery with `basic.nack`, unless that would do harm. The message then stays in this process for the
+    /// next fetch (to keep the order), or a copy replaces it (to stay below the delivery limit).
     async fn requeue(&self, token: &Token) -> Result<()> {
         if let Some(message) = &token.kept {
-            let (reading, tenure) = self.with(token, |open| (open.reading, open.planner.tenure()))?;
-            if tenure.is_fixed() {
+            let (rules, mode) = self.with(token, |open| (open.rules, open.planner.mode()))?;
+            if mode.is_fixed() {
                 return self.with(token, |open| open.restore(message, token));
             }
             // A copy would erase the sign of a crash that is not counted yet.
             let keeps_flag = token.is_returned_by_other && self.counts_crashes();
-            if is_requeued_as_copy(message, reading.safe_requeues) && !keeps_flag {
+            if is_requeued_as_copy(message, rules.safe_requeues) && !keeps_flag {
                 let copy = counted_for(message, &self.queue).with_id_origin();
                 match self.return_copy(token, &copy, Duration::ZERO).await {
                     Ok(()) => return Ok(()),
@@ -129,13 +136,11 @@ impl RabbitDriver {
                 )
             });
         }
-        self.with(token, |open| {
-            open.own_returns += usize::from(!token.is_returned_by_other);
-            open.has_own_returns_back = false;
-            open.requeue(token.tag)
-        })
+        self.with(token, |open| open.requeue_and_expect(token))
     }
 
+    /// Replaces a delivery with a delayed copy. Dead-letters it if no copy can ever be published (`Invalid`). After
+    /// `Refused`, the delivery stays unsettled, and the retry waits in this process.
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
         let copy = copy.clone().with_unsettled_deliveries(0);
         match self.return_copy(token, &counted_for(&copy, &self.queue), delay).await {

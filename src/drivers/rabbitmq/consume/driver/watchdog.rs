@@ -1,50 +1,87 @@
 //! Notices that a quorum queue has lost its majority, and leaves a node that is cut off from its cluster.
 //!
 //! A node without the majority keeps its clients, and reports the last numbers that it knows. So its queues look empty.
+//!
+//! So when a consumer has been idle for a while, a task probes the queue on its node, and after a failure on the other
+//! nodes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::RabbitDriver;
 use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::rabbitmq::LOG;
 use crate::drivers::rabbitmq::client::Client;
+use crate::drivers::rabbitmq::connect::probes::{Probe, ProbeResult};
 use crate::drivers::rabbitmq::consume::subscription::{Slot, Subscription};
-use crate::drivers::rabbitmq::inspect::probes::{Answer, Probe};
-use crate::error::Escaped;
+use crate::drivers::rabbitmq::inspect::profile::Kind;
+use crate::error::{Escaped, Result};
 use crate::network::url::Address;
 
 /// The time without a delivery after which the queue is probed.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// The interval at which the consumer's progress is read, and the pause between the probes of a silent queue.
 const TICK: Duration = Duration::from_secs(1);
 
-pub(super) struct Vigil {
-    pub(super) client: Arc<Client>,
-    pub(super) queue: String,
-    /// The node of the source.
-    pub(super) host: Arc<Address>,
-    pub(super) other_hosts: Vec<Address>,
-    pub(super) slot: Weak<Mutex<Slot>>,
-    /// The lock of the driver for changes of its consumer.
-    pub(super) changing: Arc<tokio::sync::Mutex<()>>,
+impl RabbitDriver {
+    /// Begins to probe the queue, if the source can move to another node.
+    pub(super) fn start_watchdog(&self) -> Result<()> {
+        let (host, mode) = self.on_open(|open| (Arc::clone(open.channel.host()), open.planner.mode()))?;
+        let (setup, other_hosts) = (self.setup(), self.client.consuming().hosts_except(&host));
+        // A queue with a single active consumer refuses probes. Its majority activates another consumer instead.
+        let may_be_single = mode.is_fixed() && setup.profile.may_be_single();
+        if setup.profile.kind != Kind::Classic && !may_be_single && !other_hosts.is_empty() {
+            let watchdog = Watchdog {
+                client: Arc::clone(&self.client),
+                queue: self.queue.clone(),
+                host,
+                other_hosts,
+                slot: Arc::downgrade(&self.slot),
+                changing: Arc::clone(&self.changing),
+            };
+            let task = AbortOnDropHandle::new(tokio::spawn(watchdog.run()));
+            self.state().watchdog = Some(task);
+        }
+        Ok(())
+    }
+
+    pub(super) fn stop_watchdog(&self) {
+        self.state().watchdog = None;
+    }
 }
 
-impl Vigil {
+/// The task for one channel. The driver aborts it before it opens another channel, and when it closes.
+struct Watchdog {
+    client: Arc<Client>,
+    queue: String,
+    /// The node of the source.
+    host: Arc<Address>,
+    other_hosts: Vec<Address>,
+    slot: Weak<Mutex<Slot>>,
+    /// The lock of the driver for changes of its consumer.
+    changing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Watchdog {
     /// Marks the subscription while its queue does not answer. Closes it if the queue answers on another node.
-    pub(super) async fn keep(self) {
+    async fn run(self) {
         let (mut own, mut is_silent) = (self.probe(&self.host), false);
         loop {
             // A source may stop its consumer after an error, so only an answer ends the silence.
             let before = if is_silent { self.waiting() } else { self.until_idle().await };
             is_silent = false;
-            if self.keeping_order(own.ask()).await == Answer::Silent {
+            if self.keeping_order(own.ask()).await == ProbeResult::Silent {
                 let others = self.other_hosts.iter().map(async |host| self.probe(host).ask().await);
-                let works_elsewhere = self.keeping_order(join_all(others)).await.contains(&Answer::Works);
+                let works_elsewhere =
+                    self.keeping_order(join_all(others)).await.contains(&ProbeResult::Works);
                 // An election may have ended meanwhile.
-                is_silent = self.keeping_order(own.ask()).await != Answer::Works && self.waiting() == before;
+                is_silent =
+                    self.keeping_order(own.ask()).await != ProbeResult::Works && self.waiting() == before;
                 if is_silent && works_elsewhere {
                     return self.leave();
                 }
@@ -66,13 +103,13 @@ impl Vigil {
         }
         let _guard = self.changing.lock().await;
         self.with(|open| open.acks.are_withheld = true);
-        let answers = probes.await;
+        let results = probes.await;
         self.with(Subscription::resume_acks);
-        answers
+        results
     }
 
     fn probe(&self, host: &Address) -> Probe<'_> {
-        self.client.probes.of(host, &self.queue)
+        self.client.probes().of(host, &self.queue)
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Subscription) -> T) -> Option<T> {
@@ -104,8 +141,8 @@ impl Vigil {
             "the queue is not responding on the current node, which may be cut off from its cluster; \
              switching to another node automatically"
         );
-        self.client.publisher.leave(&self.host, |_| true);
-        self.client.consuming.leave(&self.host);
+        self.client.publisher().leave(&self.host, |_| true);
+        self.client.consuming().leave(&self.host);
         if let Some(slot) = self.slot.upgrade() {
             slot.lock().close();
         }

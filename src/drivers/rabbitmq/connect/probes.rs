@@ -10,18 +10,18 @@ use futures::future::join_all;
 use lapin::options::{BasicGetOptions, BasicNackOptions};
 use parking_lot::Mutex;
 
+use super::channel::Channel;
+use super::connection::Connection;
+use super::count::count;
+use super::login::GetConfig;
 use crate::clock::{SystemClock, within};
 use crate::drivers::rabbitmq::LOG;
-use crate::drivers::rabbitmq::client::count;
-use crate::drivers::rabbitmq::connect::channel::Channel;
-use crate::drivers::rabbitmq::connect::connection::Connection;
-use crate::drivers::rabbitmq::connect::login::GetConfig;
 use crate::drivers::shared::connecting::dialer::Dialer;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
 
-/// The time limit for opening a channel, and for the probe.
-const LIMIT: Duration = Duration::from_secs(3);
+/// The timeout for opening a channel, and for the probe.
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The connections for probes, one for each node that was asked.
 pub(in crate::drivers::rabbitmq) struct Probes {
@@ -52,8 +52,9 @@ impl Probes {
     }
 }
 
+/// What one probe has shown.
 #[derive(PartialEq)]
-pub(in crate::drivers::rabbitmq) enum Answer {
+pub(in crate::drivers::rabbitmq) enum ProbeResult {
     Works,
     /// The node is reached, and cannot reach the queue.
     Silent,
@@ -70,47 +71,47 @@ pub(in crate::drivers::rabbitmq) struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    pub(in crate::drivers::rabbitmq) async fn ask(&mut self) -> Answer {
+    pub(in crate::drivers::rabbitmq) async fn ask(&mut self) -> ProbeResult {
         let opened = match self.channel.take().filter(|kept| kept.status().connected()) {
             Some(kept) => Ok(kept),
-            None => limited(Box::pin(self.connection.channel())).await,
+            None => with_timeout(Box::pin(self.connection.channel())).await,
         };
-        let (error, answer) = match opened {
-            Ok(channel) => match limited(Box::pin(self.get(channel))).await {
+        let (error, result) = match opened {
+            Ok(channel) => match with_timeout(Box::pin(self.get(channel))).await {
                 Ok(channel) => {
                     self.channel = Some(channel);
-                    return Answer::Works;
+                    return ProbeResult::Works;
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected) => {
-                    (error, Answer::Silent)
+                    (error, ProbeResult::Silent)
                 }
-                Err(error) => (error, Answer::Unknown),
+                Err(error) => (error, ProbeResult::Unknown),
             },
-            Err(error) => (error, Answer::Unknown),
+            Err(error) => (error, ProbeResult::Unknown),
         };
         tracing::debug!(target: LOG, queue = self.queue, error = %Escaped(Chain(&error)), "a probe has failed");
-        answer
+        result
     }
 
     /// Asks for a message, and returns any to the front of the queue. Returns the channel for the next probe.
     async fn get(&self, mut channel: Channel) -> Result<Channel> {
         let taking = channel.basic_get(self.queue.into(), BasicGetOptions::default());
-        let Some(taken) = channel.answer("probe", taking).await? else { return Ok(channel) };
+        let Some(taken) = channel.call("probe", taking).await? else { return Ok(channel) };
         if self.connection.version() >= Some([4, 3, 0]) {
             // A closed channel would count as a failed delivery.
             let requeue = BasicNackOptions { requeue: true, multiple: false };
-            channel.answer("probe", channel.basic_nack(taken.delivery_tag, requeue)).await?;
+            channel.call("probe", channel.basic_nack(taken.delivery_tag, requeue)).await?;
         } else {
             // A nack would put the message at the end of a queue without a delivery limit.
-            channel.answer("probe", channel.close(200, "".into())).await?;
+            channel.call("probe", channel.close(200, "".into())).await?;
             channel = Box::pin(self.connection.channel()).await?;
         }
-        // Neither way is confirmed by the queue. It has the message again when it replies to the next command.
-        channel.answer("probe", count(&channel, self.queue)).await?;
+        // The queue confirms neither. It has the message again when it replies to the next command.
+        channel.call("probe", count(&channel, self.queue)).await?;
         Ok(channel)
     }
 }
 
-async fn limited<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "probe")))
+async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    within(&SystemClock, TIMEOUT, work).await.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "probe")))
 }
