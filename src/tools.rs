@@ -7,7 +7,7 @@ mod conditions;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
 pub mod dead_letters;
-mod failure;
+mod partial_failure;
 #[cfg(feature = "json")]
 pub mod json_lines;
 pub mod live;
@@ -15,7 +15,6 @@ pub mod live;
 pub mod metrics;
 pub mod overview;
 mod pacer;
-mod scope;
 #[doc(hidden)]
 pub mod transfer;
-mod wording;
+mod error_patterns;

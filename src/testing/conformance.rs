@@ -91,18 +91,22 @@
 #![allow(clippy::expect_used)]
 
 mod cases;
-mod declared;
 mod keyed;
 mod lease;
 mod partitions;
 mod rules;
-mod skips;
 mod stale;
 mod steps;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
+use std::any::type_name;
+use std::collections::BTreeSet;
+use std::io::{Write, stderr};
+use std::ops::Deref;
+
+use parking_lot::Mutex;
 
 #[doc(hidden)]
 pub use keyed::run_keyed;
@@ -223,3 +227,47 @@ macro_rules! __conformance_tests {
         )+
     };
 }
+
+// JOINED: Collects and reports the checks that a case could not run.
+
+/// The extent and the reason of each skip in one case.
+#[derive(Default)]
+struct Skips(Mutex<BTreeSet<(&'static str, String)>>);
+
+impl Skips {
+    /// Notes that the case does not apply.
+    fn all(&self, reason: &str) {
+        self.0.lock().insert(("skipped", reason.to_owned()));
+    }
+
+    /// Notes that one check of the case does not apply.
+    fn part(&self, reason: &str) {
+        self.0.lock().insert(("partly skipped", reason.to_owned()));
+    }
+
+    /// Prints the skips of a case on the harness `H`.
+    fn report<H>(self, case: &str) {
+        for (extent, reason) in self.0.into_inner() {
+            // The test runner would hide `eprintln!`, and may have printed a part of a line.
+            let line = format!("\n{extent}: {case} on {}: {reason}\n", type_name::<H>());
+            stderr().write_all(line.as_bytes()).expect("report a skipped case");
+        }
+    }
+}
+
+/// The harness of a running case, with its skips.
+struct Case<H> {
+    harness: H,
+    skips: Skips,
+}
+
+impl<H> Deref for Case<H> {
+    type Target = H;
+
+    fn deref(&self) -> &H {
+        &self.harness
+    }
+}
+
+
+

@@ -138,23 +138,11 @@
 //! - A failed publish or a timeout causes a retry. So they spare a service that retries even without a fault, and a queue with
 //!   [`keep_order`](CrashTest::keep_order).
 
-mod broker;
-mod calls;
-mod candidates;
-mod clock;
 mod faulty;
-mod gates;
-mod instance;
-mod meetings;
-mod options;
 mod panics;
 mod plan;
-mod queues;
 mod random;
-mod report;
-mod restarts;
 mod run;
-mod scheduler;
 mod search;
 mod trace;
 mod world;
@@ -163,19 +151,20 @@ use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::BTreeSet;
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
-pub use queues::Queues;
-pub use report::{FailedRun, Report};
 
-use self::gates::Stop;
-use self::instance::{Condition, Starting};
-use self::options::Options;
+
+pub use run::Queues;
+pub use search::{FailedRun, Report};
+
+use self::world::gates::Stop;
+use self::world::scheduler::{Condition, Starting, Service};
 use self::panics::catch_quietly;
 use self::run::Assertion;
-use self::scheduler::Service;
 use crate::broker::Broker;
 use crate::error::{BoxError, Chain};
 use crate::message::Message;
@@ -206,7 +195,7 @@ const REPLAY_VARIABLE: &str = "WINDLASS_CRASH_REPLAY";
 /// }
 /// ```
 pub async fn point(label: &str) {
-    gates::pass(|| Stop::Point(label.to_owned())).await;
+    world::gates::pass(|| Stop::Point(label.to_owned())).await;
 }
 
 /// The value that an assertion returns: `()`, or a `Result` whose error fails the run.
@@ -417,3 +406,42 @@ impl<S> fmt::Debug for CrashTest<S> {
         f.debug_struct("CrashTest").field("options", &self.options).finish_non_exhaustive()
     }
 }
+
+// JOINED: The settings of a crash test.
+
+#[derive(Debug)]
+struct Options {
+    /// The messages of the test, each with its queue.
+    messages: Vec<(String, Message)>,
+    queues: Vec<String>,
+    /// The keyed queues, with their limits.
+    keyed: Vec<(String, u32)>,
+    /// The queues whose messages keep their order.
+    serial: BTreeSet<String>,
+    seeds: u64,
+    replay: Option<String>,
+    timeout: Duration,
+    longest_delay: Duration,
+    allows_dead_letters: bool,
+    has_second_instance: bool,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            messages: Vec::new(),
+            queues: Vec::new(),
+            keyed: Vec::new(),
+            serial: BTreeSet::new(),
+            seeds: 100,
+            replay: None,
+            timeout: Duration::from_secs(10),
+            longest_delay: Duration::from_secs(30 * 60),
+            allows_dead_letters: false,
+            has_second_instance: true,
+        }
+    }
+}
+
+
+

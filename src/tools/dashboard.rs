@@ -39,19 +39,12 @@
 //! unless you set [`public_metrics`](Dashboard::public_metrics).
 
 mod access;
-mod actions;
-mod advice;
-mod chart;
-mod draft;
 mod editor;
 mod jobs;
 mod letters;
 mod marks;
 mod message;
-mod page;
-mod paging;
 mod queues;
-mod records;
 mod selection;
 mod text;
 mod waiting;
@@ -59,25 +52,34 @@ mod waiting;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
+use axum::extract::{State, OriginalUri};
+use axum::http::header::{CONTENT_TYPE, self};
+use axum::response::{IntoResponse, Html, Redirect, Response};
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use askama::Template;
+use axum::http::StatusCode;
 
 use self::access::Access;
 use self::jobs::{Jobs, Task};
-use self::records::Records;
+use self::message::Records;
 use super::overview::monitor::Monitor;
 use super::overview::{Overview, QueueMetrics};
 use crate::clock::within;
+use crate::error::{Error, ErrorKind, Result, Chain};
+use crate::precompiled::Precompiled;
+use self::selection::{List, Selection};
+use crate::broker::backend::{Emptying, RetryPlace};
+use crate::tools::overview::QueueStatus;
+use crate::tools::overview::monitor::{Board, Fault, Patience};
 #[cfg(feature = "confluent-avro")]
 use crate::codec::RecordViewer;
-use crate::error::{Error, ErrorKind, Result};
-use crate::precompiled::Precompiled;
+
+
 
 /// The length of the shortest token.
 const MIN_TOKEN: usize = 16;
@@ -229,8 +231,8 @@ impl Dashboard {
         let metrics = if has_public_metrics { get(metrics) } else { get(metrics).route_layer(guard.clone()) };
         // All pages are side by side, so that relative links work behind any prefix.
         let router = Router::new()
-            .route("/style.css", get(page::style))
-            .route("/script.js", get(page::script))
+            .route("/style.css", get(style))
+            .route("/script.js", get(script))
             .route("/overview", get(queues::overview))
             .route("/overview-live", get(queues::overview_live))
             .route("/queue", get(letters::queue))
@@ -240,20 +242,20 @@ impl Dashboard {
             .route("/message", get(waiting::one))
             .route("/edit", get(editor::form))
             .route("/plan-edit", post(editor::plan))
-            .route("/plan-redrive", actions::plan(Task::Redrive))
-            .route("/plan-purge", actions::plan(Task::Purge))
-            .route("/plan-run-now", actions::plan(Task::RunNow))
-            .route("/plan-delete", actions::plan(Task::Delete))
-            .route("/plan-empty", actions::plan(Task::Empty))
-            .route("/plan-delete-queue", actions::plan(Task::DeleteQueue))
-            .route("/job", get(actions::job))
-            .route("/job-live", get(actions::job_live))
-            .route("/run", post(actions::run))
-            .route("/stop", post(actions::stop))
+            .route("/plan-redrive", jobs::plan(Task::Redrive))
+            .route("/plan-purge", jobs::plan(Task::Purge))
+            .route("/plan-run-now", jobs::plan(Task::RunNow))
+            .route("/plan-delete", jobs::plan(Task::Delete))
+            .route("/plan-empty", jobs::plan(Task::Empty))
+            .route("/plan-delete-queue", jobs::plan(Task::DeleteQueue))
+            .route("/job", get(jobs::job))
+            .route("/job-live", get(jobs::job_live))
+            .route("/run", post(jobs::run))
+            .route("/stop", post(jobs::stop))
             .route_layer(guard)
             // The guard does not cover the routes after it.
             .route("/metrics", metrics)
-            .route("/", get(page::start));
+            .route("/", get(start));
         Ok((router.with_state(Arc::clone(&app)), app))
     }
 }
@@ -274,3 +276,144 @@ impl fmt::Debug for Dashboard {
             .finish_non_exhaustive()
     }
 }
+
+// JOINED: The parts that all pages share: the counts, rendering, the page for errors, and the static files.
+
+/// A page takes each count that is due, and waits only a moment for it.
+const PATIENCE: Patience = Patience { pause: Duration::ZERO, wait: Duration::from_millis(500) };
+
+/// The content of the bar at the top of a page, and the buttons that a page may have.
+struct Frame {
+    system: &'static str,
+    location: Option<Box<str>>,
+    /// The lists of messages that the broker can show.
+    lists: &'static [List],
+    is_read_only: bool,
+    can_change: bool,
+    can_empty: bool,
+    /// True if delayed messages can only run all at once.
+    can_run_all: bool,
+    /// True if the messages in flight include those that wait for a retry.
+    has_retries_in_flight: bool,
+}
+
+impl App {
+    fn frame(&self) -> Frame {
+        let (broker, facts) = (&self.overview.broker, self.overview.broker.live_facts());
+        Frame {
+            system: broker.system(),
+            location: broker.location().map(Into::into),
+            lists: match facts.no_listing {
+                Some(_) => &[],
+                None if facts.lists_in_flight => &[List::Ready, List::Delayed, List::InFlight],
+                None => &[List::Ready, List::Delayed],
+            },
+            can_run_all: facts.retries == RetryPlace::WaitQueues && broker.has_catalog(),
+            has_retries_in_flight: facts.retries == RetryPlace::InFlight,
+            is_read_only: self.is_read_only,
+            can_change: facts.no_changes.is_none(),
+            can_empty: !matches!(facts.emptying, Emptying::Never(_)),
+        }
+    }
+
+    async fn board<T>(&self, read: impl FnOnce(&Board, Instant) -> T) -> T {
+        self.monitor.read(PATIENCE, read).await
+    }
+
+    /// Like [`board`](Self::board), for a page that has waited for its count already.
+    async fn last_board<T>(&self, read: impl FnOnce(&Board, Instant) -> T) -> T {
+        self.monitor.read(Patience { wait: Duration::ZERO, ..PATIENCE }, read).await
+    }
+
+    /// Returns the status of the selected queue. No other queues than those of the overview may be read.
+    async fn status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        if let Some(mistake) = selection.mistake() {
+            return Err(self.problem(StatusCode::BAD_REQUEST, "The selection is invalid", mistake));
+        }
+        let find = |board: &Board, now| {
+            board.find(&selection.name, selection.group()).cloned().ok_or(board.fault(now))
+        };
+        self.board(find).await.map_err(|fault| match fault {
+            Some(Fault { title, text }) => self.problem(StatusCode::BAD_GATEWAY, title, text),
+            None => self.problem(
+                StatusCode::NOT_FOUND,
+                "No such queue",
+                format!("This dashboard has no queue {:?}.", selection.name),
+            ),
+        })
+    }
+
+    /// Like [`status`](Self::status), for a queue on which no job may be running.
+    async fn idle_status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        let status = self.status(selection).await?;
+        if self.jobs.running_on(&status).is_some() {
+            let text =
+                "An action is running on this queue or its dead letters. Try again when it has finished.";
+            return Err(self.problem(StatusCode::CONFLICT, "Another action is in progress", text));
+        }
+        Ok(status)
+    }
+
+    fn failure(&self, error: &Error) -> Failure {
+        let status = match error.kind() {
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::BAD_GATEWAY,
+        };
+        self.problem(status, "The request failed", Chain(error).to_string())
+    }
+
+    fn problem(
+        &self,
+        status: StatusCode,
+        title: &'static str,
+        text: impl Into<String>,
+    ) -> Failure {
+        Failure { frame: self.frame(), status, title, text: text.into() }
+    }
+}
+
+/// A page in place of the requested one.
+#[derive(Template)]
+#[template(path = "failure.html")]
+struct Failure {
+    frame: Frame,
+    status: StatusCode,
+    title: &'static str,
+    text: String,
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        (self.status, render(&self)).into_response()
+    }
+}
+
+type Page = Result<Response, Failure>;
+
+fn render(template: &impl Template) -> Response {
+    match template.render() {
+        Ok(html) => Html(html).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
+/// Leads to the first page, with the token in the query. The path of a nested router does not end with a slash.
+async fn start(OriginalUri(uri): OriginalUri) -> Redirect {
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    Redirect::to(&match uri.path().rsplit('/').next().unwrap_or_default() {
+        "" => format!("overview{query}"),
+        last => format!("./{last}/overview{query}"),
+    })
+}
+
+async fn style() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("dashboard/style.css"))
+}
+
+async fn script() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], include_str!("dashboard/script.js"))
+}
+
+
+

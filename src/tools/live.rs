@@ -22,10 +22,7 @@
 //! until it runs. To delete, it needs a filter or [`all`](WaitingMessages::all). A broker that lacks an operation returns
 //! `Unsupported`, with the reason. [On call](crate::guide::reference::cli#the-live-queue) has a table.
 
-mod content;
 mod plan;
-mod selected;
-mod whole_queue;
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -35,7 +32,7 @@ use std::time::SystemTime;
 
 pub use super::conditions::Narrowed;
 #[doc(hidden)]
-pub use super::scope::Scope;
+pub use super::conditions::Scope;
 pub use plan::Plan;
 
 use super::conditions::Conditions;

@@ -38,7 +38,7 @@ use futures::future::{BoxFuture, Either, FutureExt, Shared, ready};
 use futures::{SinkExt, StreamExt};
 use tokio_util::sync::CancellationToken;
 
-use super::failure::Attempt;
+use super::partial_failure::Attempt;
 use super::pacer::Pacer;
 use crate::broker::{Admission, Broker, Copying};
 use crate::clock::within;
@@ -47,6 +47,8 @@ use crate::message::Message;
 use crate::message::amqp::Mark;
 use crate::precompiled::Precompiled;
 use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt, SourceOptions, key_facts};
+
+
 
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
 const MAX_UNSETTLED: usize = 1_000;

@@ -9,22 +9,18 @@ use futures::future::{join, join_all};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use super::Harness;
-use super::declared::{NO_CLOSE, NO_CUTS, has_close, has_engine, has_extend, try_cut};
+use super::{Harness, Case};
+use super::steps::{NO_CLOSE, NO_CUTS, has_close, has_engine, has_extend, try_cut, Source, ack, arrives, close, cross_off, expect_all, expect_empty, expect_gone, expect_id, expect_lost, expect_nothing, expect_stale, ids, nack, next, only_dead_letter, open, pass_lease, publish, receive, receive_again, release, send, soon};
 use super::lease::Lease;
 use super::partitions::{hand_over, open_two, take_turns};
-use super::skips::Case;
-pub(super) use super::stale::{
-    a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
-};
-use super::steps::{
-    Source, ack, arrives, close, cross_off, expect_all, expect_empty, expect_gone, expect_id, expect_lost,
-    expect_nothing, expect_stale, ids, nack, next, only_dead_letter, open, pass_lease, publish, receive,
-    receive_again, release, send, soon,
-};
 use crate::error::ErrorKind;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::{DeadLetter, Delivery, Health, Nack, Prefetch};
+
+
+pub(super) use super::stale::{
+    a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
+};
 
 pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;

@@ -1,14 +1,9 @@
 //! The cases for keyed queues, each with its limit and the rule that explains its failure.
 
-use super::KeyedHarness;
-use super::declared::NO_CUTS;
+use super::{KeyedHarness, Case, Skips};
+use super::steps::{NO_CUTS, Source, ack, cross_off, expect_id, expect_nothing, ids, nack, next, only_dead_letter, open, publish, receive, receive_again, send, soon};
 use super::rules::{explained, finish};
-use super::skips::{Case, Skips};
 use super::stale::take_back;
-use super::steps::{
-    Source, ack, cross_off, expect_id, expect_nothing, ids, nack, next, only_dead_letter, open, publish,
-    receive, receive_again, send, soon,
-};
 use crate::error::ErrorKind;
 use crate::message::Message;
 use crate::source::{Delivery, Nack, key_facts};

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::skips::{Case, Skips};
+use super::{Case, Skips};
 use super::steps::{Source, ack, cross_off, expect_id, receive};
 use crate::clock::{LONGEST_WAIT, after, within};
 use crate::source::Delivery;
+
 
 /// The time in which no lease can end. Its methods receive messages that must arrive within that time.
 #[derive(Clone, Copy)]

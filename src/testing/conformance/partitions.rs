@@ -2,14 +2,10 @@
 
 use std::sync::Arc;
 
-use super::Harness;
-use super::declared::{NO_CUTS, try_cut};
-use super::skips::Case;
-use super::steps::{
-    Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish,
-    receive_again,
-};
+use super::{Harness, Case};
+use super::steps::{NO_CUTS, try_cut, Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish, receive_again};
 use crate::source::{Delivery, Nack};
+
 
 /// Opens two sources for an empty queue. If the queue has a partition, the first source owns it.
 pub(super) async fn open_two<H: Harness>(harness: &Case<H>) -> (Source, Source) {

@@ -4,10 +4,11 @@ use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
 
-use super::skips::{Case, Skips};
+use super::{Case, Skips, Harness, cases};
 use super::steps::soon;
-use super::{Harness, cases};
 use crate::error::panic_text;
+
+
 
 #[doc(hidden)]
 #[macro_export]

@@ -7,17 +7,14 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use super::Harness;
-use super::declared::{NO_CUTS, has_extend, try_cut};
+use super::{Harness, Case};
+use super::steps::{NO_CUTS, has_extend, try_cut, Source, cross_off, expect_all, expect_empty, expect_lost, expect_stale, ids, nack, next, only_dead_letter, open, publish, receive_again, release, soon};
 use super::lease::Lease;
 use super::partitions::take_over;
-use super::skips::Case;
-use super::steps::{
-    Source, cross_off, expect_all, expect_empty, expect_lost, expect_stale, ids, nack, next,
-    only_dead_letter, open, publish, receive_again, release, soon,
-};
 use crate::error::{ErrorKind, Result};
 use crate::source::{Nack, Receipt};
+
+
 
 type Act = fn(&Source, Receipt) -> BoxFuture<'static, Result<()>>;
 

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Harness;
-use super::declared::{NO_CUTS, has_close, try_cut};
-use super::skips::Case;
+use super::{Harness, Case};
 use crate::clock::{SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::{Delivery, MessageSource, Nack, adapt};
+use crate::source::{Delivery, MessageSource, Nack, adapt, Health, engine_state};
+
 
 pub(super) type Source = Arc<dyn MessageSource>;
 
@@ -158,3 +157,39 @@ pub(super) async fn only_dead_letter<H: Harness>(harness: &Case<H>) -> Message {
     assert!(letters.len() == 1, "there are {} dead letters, expected 1", letters.len());
     letters.remove(0)
 }
+
+// JOINED: Finds out what a source and its harness implement, so that a case tests only that.
+
+pub(super) const NO_CLOSE: &str = "the source does not report `Health::Closed` after `close`";
+pub(super) const NO_CUTS: &str = "the harness does not implement `cut_connections`";
+
+pub(super) fn has_engine(source: &Source) -> bool {
+    engine_state(&**source).is_some()
+}
+
+/// Returns true if a source of this kind reports that it is closed. Unless it is an engine, only closing another one shows that.
+pub(super) async fn has_close<H: Harness>(harness: &Case<H>, source: &Source) -> bool {
+    if has_engine(source) {
+        return true;
+    }
+    let other = soon("opening a source", harness.source()).await.expect("open a source");
+    soon("closing", other.close()).await.expect("close");
+    other.health() == Health::Closed
+}
+
+/// Returns true if `extend` must notice a stale delivery. Without leases, its default may succeed.
+pub(super) fn has_extend(source: &Source) -> bool {
+    has_engine(source) || source.capabilities().lease.is_some()
+}
+
+/// Cuts the connections. Returns false if the harness cannot do that.
+pub(super) async fn try_cut<H: Harness>(harness: &Case<H>) -> bool {
+    match soon("cutting the connections", harness.cut_connections()).await {
+        Ok(()) => true,
+        Err(error) if error.kind() == ErrorKind::Unsupported => false,
+        Err(error) => panic!("cannot cut the connections: {error}"),
+    }
+}
+
+
+

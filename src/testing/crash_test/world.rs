@@ -3,26 +3,35 @@
 //! A run has its own thread, on which all instances of the service run. The run is the probe of that thread,
 //! which is how code finds it.
 
+
+mod connection;
+mod calls;
+pub(super) mod gates;
+pub(super) mod scheduler;
+
+
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Instant, Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::broker::{Delivery, Interception};
-use super::calls::{Call, Calls};
-use super::clock::RunClock;
-use super::gates::Gate;
-use super::options::Options;
-use super::plan::{Fault, Plan};
-use super::restarts::Restart;
+use self::connection::{Delivery, Interception};
+use self::calls::{Call, Calls};
+use self::gates::Gate;
+use super::Options;
+use super::plan::{Fault, Plan, Site};
 use super::trace::Trace;
-use crate::clock::{Clock, ControlledClock, after};
-use crate::consumer::probe;
+use crate::clock::{Clock, ControlledClock, after, Sleep};
+use crate::consumer::probe::{self, ProbedConsumer};
 use crate::drivers::memory::MemoryBroker;
+
+
+
+
 
 pub(super) struct World {
     pub(super) options: Arc<Options>,
@@ -222,3 +231,241 @@ impl State {
         self.restart = Restart::default();
     }
 }
+
+// JOINED: Ends the service without a crash: by a shutdown, or after an error of the broker. Production then starts it again.
+
+/// The time for which the service runs on after a publish has failed outside of a consumer.
+const RESTART_DELAY: Duration = Duration::from_secs(2);
+
+/// The reasons for which the current generation may end.
+#[derive(Default)]
+pub(super) struct Restart {
+    /// The consumers of the first instance.
+    consumers: Vec<ProbedConsumer>,
+    is_shutting_down: bool,
+    /// True after a fault that can end the start function with an error, such as a stale ack.
+    pub(super) expects_error: bool,
+    pub(super) due: Option<Instant>,
+}
+
+impl Restart {
+    pub(super) fn add(&mut self, instance: InstanceId, consumer: ProbedConsumer) {
+        if !instance.is_second {
+            self.consumers.push(consumer);
+        }
+    }
+
+    /// Plans a restart, because an error may end a task of the service. That loses nothing, so it must not fail the run.
+    pub(super) fn plan(&mut self, now: Instant) {
+        self.expects_error = true;
+        self.due = Some(after(now, RESTART_DELAY));
+    }
+}
+
+impl World {
+    /// Begins a shutdown if the plan has one for the wait that a call has just begun.
+    ///
+    /// Other faults happen when a wait has ended. Then a handler that selects on its token would not see the cancellation.
+    pub(super) fn note_wait(&self, id: u64) {
+        let mut state = self.lock();
+        let gate = state.gates.iter().rposition(|gate| gate.call == Some(id));
+        let call = state.calls.get(&id).filter(|call| !call.instance.is_second);
+        let Some(site) = call.and_then(|call| call.current_site(gate.is_some())) else { return };
+        if !state.take_fault(Fault::Shutdown(site)) {
+            return;
+        }
+        let moment = match gate {
+            Some(gate) => {
+                state.gates[gate].opens_last = true;
+                state.describe_gate(gate)
+            }
+            None => format!("during a wait in {}", state.describe(&state.calls[&id])),
+        };
+        state
+            .trace
+            .faults
+            .push(format!("A shutdown cancels the handler {moment}, and the service starts again."));
+        state.restart.is_shutting_down = true;
+        state.restart.expects_error = true;
+        let consumers = state.restart.consumers.clone();
+        // The lock of a consumer comes before this one.
+        drop(state);
+        consumers.iter().for_each(ProbedConsumer::cancel);
+    }
+
+    pub(super) fn is_restart_due(&self, now: Instant) -> bool {
+        let state = self.lock();
+        let is_late = state.restart.due.is_some_and(|due| due <= now);
+        let stopping = state.restart.is_shutting_down.then(|| state.restart.consumers.clone());
+        drop(state);
+        is_late || stopping.is_some_and(|consumers| consumers.iter().all(ProbedConsumer::has_stopped))
+    }
+
+    /// Restarts the service if a fault explains the error of its start function. Otherwise, returns false.
+    pub(super) fn restart_after_error(&self, instance: InstanceId) -> bool {
+        let state = self.lock();
+        if state.has_crashed(instance) {
+            return true;
+        }
+        // Of these faults, only a failed publish reaches the second instance.
+        let is_expected =
+            if instance.is_second { state.restart.due.is_some() } else { state.restart.expects_error };
+        drop(state);
+        if is_expected {
+            self.restart();
+        }
+        is_expected
+    }
+
+    pub(super) fn restart(&self) {
+        let mut state = self.lock();
+        state.end_generation();
+        // Background tasks get their whole time again.
+        self.note_traffic(&mut state);
+    }
+}
+
+
+
+
+// JOINED: Decides which messages meet: on two instances, or in one batch.
+// JOINED:
+// JOINED: A message that must wait for another one stays in its queue with a delay. So it arrives anyway if the other one never comes.
+
+/// The first delay. It is shorter than that of a retry, because the other message may need this one.
+const FIRST_DELAY: Duration = Duration::from_millis(500);
+
+/// The number of delays, which double. Together, they outlast the longest wait for a batch.
+const MAX_DELAYS: u32 = 12;
+
+impl World {
+    /// Returns a delay if the first instance must not get this message yet.
+    pub(super) fn withhold(&self, state: &mut State, number: usize) -> Option<Duration> {
+        let awaited = state.faults.iter().find_map(|fault| self.awaited_by(state, *fault, number))?;
+        let is_about_to_start = !state.deliveries.is_empty()
+            && state.trace.messages.get(awaited).is_none_or(|awaited| awaited.calls == 0);
+        let seen = &mut state.trace.messages[number];
+        if seen.calls > 0 || seen.withheld > MAX_DELAYS {
+            return None;
+        }
+        if seen.withheld == MAX_DELAYS || seen.withheld > 0 && !is_about_to_start {
+            seen.withheld = MAX_DELAYS + 1;
+            let fault = format!("The broker delivers {} after the others.", state.trace.name(number));
+            state.trace.faults.push(fault);
+            return None;
+        }
+        let now = self.clock.now();
+        if state.withheld_until <= now {
+            state.withheld_until = after(now, FIRST_DELAY * 2_u32.pow(seen.withheld));
+        }
+        seen.withheld += 1;
+        Some(state.withheld_until - now)
+    }
+
+    /// Returns the message for which a fault lets the message `number` wait.
+    fn awaited_by(&self, state: &State, fault: Fault, number: usize) -> Option<usize> {
+        let queue = &state.trace.messages[number].queue;
+        match fault {
+            Fault::Meanwhile(Site::Call { message, .. }, other)
+            | Fault::Overtaken(Site::Call { message, .. }, other)
+            | Fault::Together(message, other) => {
+                (other == number && self.baseline.may_move(number, queue)).then_some(message)
+            }
+            Fault::Early(first) => {
+                (first != number && state.trace.messages.get(first)?.queue == *queue).then_some(first)
+            }
+            _ => None,
+        }
+    }
+
+    /// Hands a message to the second instance if the plan has the fault `with` that message. Returns the name of the message.
+    ///
+    /// `call` stands still until the other call begins or, if the hold `lasts`, until its message is settled.
+    pub(super) fn meet(
+        &self,
+        state: &mut State,
+        call: u64,
+        with: impl Fn(usize) -> Fault,
+        lasts: bool,
+    ) -> Option<String> {
+        let first = state.calls.get(&call).map(|call| call.instance).filter(|first| !first.is_second)?;
+        let number = (0..state.trace.messages.len()).find(|other| state.faults.contains(&with(*other)))?;
+        let seen = &state.trace.messages[number];
+        let mut earlier = (0..number).filter(|earlier| self.baseline.follows(number, *earlier));
+        let is_its_turn = earlier.all(|earlier| state.trace.messages[earlier].was_acked);
+        if seen.calls > 0 || !is_its_turn || !self.baseline.may_move(number, &seen.queue) {
+            return None;
+        }
+        let (message, token) = self.memory.queue(&seen.queue).deliver_now(&seen.id)?;
+        state.take_fault(with(number));
+        self.hand_over(state, token, Delivery::new(InstanceId { is_second: true, ..first }, number, message));
+        state.holds.push(Hold { call, token, lasts });
+        Some(state.trace.name(number))
+    }
+}
+
+
+
+
+// JOINED: The clock of the broker in a run. It notes which calls sleep, so that the scheduler can skip that time.
+
+#[derive(Debug)]
+pub(super) struct RunClock(pub(super) ControlledClock);
+
+impl Clock for RunClock {
+    fn now(&self) -> Instant {
+        self.0.now()
+    }
+
+    fn wall(&self) -> SystemTime {
+        self.0.wall()
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Sleep {
+        let sleep = self.0.sleep_until(deadline);
+        Box::pin(async move {
+            let _sleeping = Sleeping::begin(deadline);
+            sleep.await;
+        })
+    }
+
+    /// The call waits for its work, and skipping the limit would end each real request with a timeout.
+    fn time_limit(&self, duration: Duration) -> Sleep {
+        self.0.sleep(duration)
+    }
+
+    fn next_jitter_seed(&self) -> Option<u32> {
+        self.0.next_jitter_seed()
+    }
+}
+
+/// Counts as a sleep of a call until it is dropped.
+struct Sleeping {
+    world: Arc<World>,
+    call: u64,
+    deadline: Instant,
+}
+
+impl Sleeping {
+    fn begin(deadline: Instant) -> Option<Self> {
+        let world = World::current()?;
+        let mut state = world.lock();
+        let call = state.current_call()?;
+        state.calls.get_mut(&call)?.sleeps.push(deadline);
+        drop(state);
+        Some(Self { world, call, deadline })
+    }
+}
+
+impl Drop for Sleeping {
+    fn drop(&mut self) {
+        if let Some(call) = self.world.lock().calls.get_mut(&self.call)
+            && let Some(place) = call.sleeps.iter().position(|deadline| *deadline == self.deadline)
+        {
+            call.sleeps.swap_remove(place);
+        }
+    }
+}
+
+
+

@@ -77,7 +77,7 @@ pub(super) struct Selection {
     pub(super) letter: Option<u64>,
     /// The place of one waiting message, because others can have its fingerprint.
     pub(super) place: Option<u64>,
-    /// The [place](super::paging) of the first shown dead letter.
+    /// The [place](super::letters) of the first shown dead letter.
     pub(super) from: String,
     /// The number of matches between that place, or the start, and the shown ones.
     pub(super) skip: u64,

@@ -8,9 +8,8 @@ use askama::Template;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 
-use super::App;
+use super::{App, Frame, Page, render};
 use super::message::MessagePage;
-use super::page::{Frame, Page, render};
 use super::queues::Cards;
 use super::selection::{List, ROWS, Selection};
 use super::text::{self, number, start};
@@ -20,6 +19,8 @@ use crate::error::text::age;
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
 use crate::tools::live::WaitingMessage;
+
+
 
 /// The size of the messages at which a page ends early, so that it loads in time.
 const MAX_BYTES: usize = 16 << 20;

@@ -6,11 +6,12 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::SystemTime;
 
 use super::Summary;
-use super::kinds::{self, KindCounter};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter};
 use crate::tools::conditions::kind_of;
-use crate::tools::wording::{merge, pattern, without_positions};
+use crate::tools::error_patterns::{merge, pattern, without_positions};
+
+
 
 /// The number of errors with the same [`pattern`] that are counted separately.
 const MAX_VARIANTS: usize = 4;
@@ -133,8 +134,38 @@ impl Tally {
                 false => variants,
             };
         let mut groups: Vec<_> = self.patterns.into_values().flat_map(choose).collect();
-        groups.iter_mut().for_each(|group| kinds::sort(&mut group.kinds));
+        groups.iter_mut().for_each(|group| sort(&mut group.kinds));
         groups.sort_by_cached_key(|group| (Reverse(group.count), group.cause.clone(), group.error.clone()));
         Breakdown { groups, summary }
     }
 }
+
+// JOINED: Counts the kinds of dead letters in bounded memory. Does no I/O.
+
+/// The number of kinds that are counted in one group, and in all groups together.
+const MAX_IN_GROUP: usize = 100;
+const MAX_IN_ALL: usize = 10_000;
+
+/// The number of entries in the lists of all groups.
+#[derive(Default)]
+pub(super) struct KindCounter(usize);
+
+impl KindCounter {
+    /// Counts a kind in the list of a group. A kind that once found no room never does, so each count is exact.
+    pub(super) fn add(&mut self, kinds: &mut Vec<(String, u64)>, kind: Option<&str>) {
+        let Some(kind) = kind else { return };
+        if let Some((_, count)) = kinds.iter_mut().find(|(known, _)| known == kind) {
+            *count += 1;
+        } else if kinds.len() < MAX_IN_GROUP && self.0 < MAX_IN_ALL {
+            self.0 += 1;
+            kinds.push((kind.to_owned(), 1));
+        }
+    }
+}
+
+pub(super) fn sort(kinds: &mut [(String, u64)]) {
+    kinds.sort_by(|(a, of_a), (b, of_b)| (Reverse(of_a), a).cmp(&(Reverse(of_b), b)));
+}
+
+
+

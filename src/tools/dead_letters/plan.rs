@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::action::Action;
+use super::run::Action;
 use super::breakdown::{Breakdown, Tally};
 use super::{DeadLetters, Summary};
 use crate::error::Result;
@@ -12,8 +12,8 @@ use crate::error::text::age;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::source::expiry::is_expired_letter;
-use crate::tools::conditions::{fingerprint, time_of_death};
-use crate::tools::scope::Scope;
+use crate::tools::conditions::{fingerprint, time_of_death, Scope};
+
 
 /// A redrive or a purge that has found its dead letters, and has changed nothing yet.
 ///

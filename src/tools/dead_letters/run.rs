@@ -1,26 +1,31 @@
 //! Runs a redrive or a purge: a pass receives each dead letter, the filter judges it, and the action settles it.
 
 use std::sync::Arc;
+use std::ops::ControlFlow;
 
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::task::unconstrained;
 
-use super::action::{Action, Actor};
-use super::filter::Verdict;
+use super::{Verdict, DeadLetters, Summary, Location};
 use super::pass::Pass;
-use super::stock::Stock;
-use super::{DeadLetters, Summary};
-use crate::error::Result;
+use super::location::Stock;
+use crate::error::{Result, Error, ErrorKind, Fix, Chain, Escaped};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
-use crate::source::{Delivery, Prefetch};
-use crate::tools::failure::worse;
+use crate::source::{Delivery, Prefetch, DeadLetter, MessageSource};
+use crate::tools::partial_failure::{worse, Attempt, is_refusal};
 use crate::tools::pacer::Pacer;
+use crate::source::expiry::is_expired_letter;
+use crate::broker::backend::{Change, Hold, StorageKey};
+
+
+
+
 
 /// The limits for the dead letters whose action has started.
 const MAX_CONCURRENT: usize = 256;
-const MAX_BYTES: usize = 16 << 20;
+const MAX_CONCURRENT_BYTES: usize = 16 << 20;
 
 impl DeadLetters {
     /// Passes through at least `known` dead letters, even if the broker counts fewer.
@@ -105,7 +110,7 @@ impl DeadLetters {
             let has_room = selected as u64 - summary.done < allowed as u64
                 && turning.is_none()
                 && acting.len() < MAX_CONCURRENT
-                && bytes < MAX_BYTES;
+                && bytes < MAX_CONCURRENT_BYTES;
             tokio::select! {
                 biased;
                 Some((done, size)) = acting.next() => {
@@ -150,3 +155,187 @@ impl DeadLetters {
         (summary, worse(result, pass.finish().await))
     }
 }
+
+// JOINED: The things that a run can do with a received dead letter.
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    Redrive,
+    Delete,
+    /// Makes room for dead letters that are still to be seen.
+    MoveToEnd,
+}
+
+impl Action {
+    pub(super) fn attempt(self) -> Attempt {
+        let (operation, participle, copies) = match self {
+            Self::Redrive => ("redrive", "redriven", true),
+            Self::Delete => ("purge", "deleted", false),
+            Self::MoveToEnd => ("move", "moved", true),
+        };
+        Attempt { operation, things: "dead letters", participle, copies }
+    }
+
+    /// Completes the error of deleting a dead letter. After a copy, even a refusal does not mean that nothing has changed.
+    pub(super) fn not_deleted(self, error: Error) -> Error {
+        if self != Self::Redrive || !is_refusal(&error) {
+            return error;
+        }
+        Error::new(ErrorKind::Unconfirmed, "redrive")
+            .with_message("a dead letter was copied to its queue, but could not be deleted")
+            .with_source(error)
+    }
+}
+
+/// The places between which actions move dead letters.
+pub(super) struct Actor<'a> {
+    pub(super) letters: &'a DeadLetters,
+    pub(super) location: &'a Location,
+    pub(super) source: &'a dyn MessageSource,
+}
+
+impl Actor<'_> {
+    /// Deletes a dead letter, after its copy is confirmed if the action needs one.
+    pub(super) async fn carry_out(&self, action: Action, delivery: Delivery) -> Result<()> {
+        let (Self { letters, location, source }, Delivery { message, receipt }) = (self, delivery);
+        match action {
+            Action::Redrive => letters.send_again(message).await?,
+            Action::MoveToEnd => {
+                letters.broker.republish(&location.queue, &location.options, message).await?
+            }
+            Action::Delete => {}
+        }
+        source.ack(receipt).await.map_err(|error| action.not_deleted(error))
+    }
+}
+
+impl DeadLetters {
+    /// Publishes a dead letter to its queue, without its record and with the edit.
+    pub(super) async fn send_again(&self, message: Message) -> Result<()> {
+        let queue = &self.queue;
+        // A queue with the name of the topic has never had this message.
+        if message.headers().get(DeadLetter::TOPIC).is_some() {
+            return Err(Error::new(ErrorKind::Unroutable, "redrive").with_message(format!(
+                "dead letters from the topic \"{queue}\" (marked with the header `{}`) cannot be redriven; export \
+                 or purge them instead",
+                DeadLetter::TOPIC
+            )));
+        }
+        let now = self.broker.clock().wall();
+        // One that has expired during the run keeps its deadline, unless the program has asked for those.
+        let may_be_late = self.includes_expired || self.filter.asks_for_expired(&message);
+        let message = match may_be_late && is_expired_letter(&message, now) {
+            true => message.without_deadline(),
+            false => message.keeping_deadline(now),
+        };
+        let headers = DeadLetter::remove_from(message.headers());
+        let mut copy = message.with_headers(headers).into_copy();
+        if let Some(edit) = &self.edit {
+            copy = edit.apply(copy.with_id_origin())?;
+        }
+        let copy = self.broker.carry_priority(copy, queue);
+        self.broker.republish(queue, &self.options, copy).await.map_err(|error| match error.kind() {
+            ErrorKind::Unroutable => error.with_fix(
+                format!("dead letters cannot be redriven to \"{queue}\", because no queue has that name"),
+                Fix::CreateQueue,
+            ),
+            _ => error,
+        })
+    }
+}
+
+
+
+
+// JOINED: Purges or redrives some dead letters by their keys, so that the others are not touched.
+
+/// The number of dead letters that one request deletes.
+const DELETE_BATCH: usize = 1_000;
+
+/// The limits for the dead letters of a redrive, which are held until the scan has ended.
+const MAX_COPIES: usize = 100;
+const MAX_COPY_BYTES: usize = 64 << 20;
+
+impl DeadLetters {
+    /// Returns `None` if the run needs a source. It has changed nothing then.
+    pub(super) async fn run_in_place(&self, action: Action, location: &Location) -> Result<Option<Summary>> {
+        let is_worth_it = match action {
+            // A run that takes all leaves no order to keep, and needs no memory for keys.
+            Action::Delete => !self.filter.is_empty() || location.may_be_shared,
+            _ => self.filter.conditions.ids.is_some(),
+        };
+        if !is_worth_it || !self.broker.live_facts().has_dead_letters_in_place {
+            return Ok(None);
+        }
+        let Some((found, keys, copies)) = self.find_keys(action).await? else { return Ok(None) };
+        if !copies.is_empty() {
+            self.broker.warn_of(self.caveats(action).await, &self.queue);
+        }
+        let (view, clock) = (self.broker.view(&location.queue, &location.options)?, &*self.broker.clock());
+        let (mut summary, mut copies) = (Summary { done: 0, ..found }, copies.into_iter());
+        let mut pacer = Pacer::new(self.rate, clock.now());
+        for batch in keys.chunks(if action == Action::Delete && self.rate.is_none() { DELETE_BATCH } else { 1 }) {
+            tokio::select! {
+                biased;
+                () = self.stop.clone() => break,
+                () = pacer.ready(clock) => pacer.count(clock.now()),
+            }
+            let changed = match copies.next() {
+                Some(message) => self.redrive_held(message, &batch[0], location).await.map(u64::from),
+                None => {
+                    self.broker
+                        .call("delete messages", |backend| {
+                            backend.tools().change(view, Change::Delete, batch)
+                        })
+                        .await
+                }
+            };
+            summary.done += changed.map_err(|error| action.attempt().explain(error, summary.done))?;
+            (self.on_progress)(&summary);
+        }
+        Ok(Some(Summary { ended_early: found.ended_early || summary.done < found.done, ..summary }))
+    }
+
+    /// Returns false if another run has taken the dead letter.
+    async fn redrive_held(&self, message: Message, key: &StorageKey, location: &Location) -> Result<bool> {
+        let view = self.broker.view(&location.queue, &location.options)?;
+        let hold = |step| self.broker.call("redrive", move |backend| backend.tools().hold(view, step, key));
+        if !hold(Hold::Take).await? {
+            return Ok(false);
+        }
+        let Err(error) = self.send_again(message).await else {
+            return hold(Hold::Delete)
+                .await
+                .map(|_| true)
+                .map_err(|error| Action::Redrive.not_deleted(error));
+        };
+        if let Err(error) = hold(Hold::Release).await {
+            tracing::warn!(
+                target: "windlass::dead_letters", error = %Escaped(Chain(&error)),
+                "a redrive failed, and windlass could not release the dead letter afterwards; it is still in the \
+                 dead-letter queue, and you can redrive it again in a minute"
+            );
+        }
+        Err(error)
+    }
+
+    /// Returns the keys of the selected dead letters, and for a redrive also their messages.
+    async fn find_keys(&self, action: Action) -> Result<Option<(Summary, Vec<StorageKey>, Vec<Message>)>> {
+        let (mut keys, mut copies, mut bytes, mut is_possible) = (Vec::new(), Vec::new(), 0, true);
+        let keep = |message: Message, key| {
+            if action == Action::Redrive {
+                bytes += message.size();
+                copies.push(message.without_origin_header());
+            }
+            is_possible =
+                !matches!(key, StorageKey::Fixed(_)) && copies.len() <= MAX_COPIES && bytes <= MAX_COPY_BYTES;
+            keys.push(key);
+            if is_possible { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        };
+        let found = self.for_search().scan_for(Some(action), keep).boxed().await?;
+        Ok(is_possible.then_some((found, keys, copies)))
+    }
+}
+
+
+

@@ -2,20 +2,23 @@
 
 use std::future::pending;
 use std::ops::ControlFlow;
+use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use futures::FutureExt;
 
-use super::action::Action;
+use super::run::Action;
 use super::breakdown::{Breakdown, Tally};
-use super::by_age::ByAge;
-use super::filter::Verdict;
-use super::stock::Stock;
-use super::{DeadLetters, Location, Summary};
+use super::{Verdict, DeadLetters, Location, Summary};
+use super::location::Stock;
 use crate::broker::backend::{Count, Part, Reach, StorageKey, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::tools::conditions::time_of_death;
+use crate::source::DeadLetter;
+
+
 
 /// A scan ends early after twice the counted dead letters, and this many more.
 const UNCOUNTED: u64 = 10_000;
@@ -222,3 +225,33 @@ impl DeadLetters {
         self.conclude(location, stock, summary, summary.seen()).await
     }
 }
+
+// JOINED: Keeps the newest dead letters of a scan, which can have any order. Does no I/O.
+
+/// A value for each of the newest dead letters. Their times have whole seconds, so their order in the scan breaks ties.
+pub(super) struct ByAge<T> {
+    kept: BTreeMap<(Option<SystemTime>, u64), T>,
+    seen: u64,
+    limit: usize,
+}
+
+impl<T> ByAge<T> {
+    pub(super) fn newest(limit: usize) -> Self {
+        Self { kept: BTreeMap::new(), seen: 0, limit }
+    }
+
+    pub(super) fn add(&mut self, message: &Message, value: T) {
+        self.seen += 1;
+        self.kept.insert((DeadLetter::of(message).map(|letter| letter.at), self.seen), value);
+        if self.kept.len() > self.limit {
+            self.kept.pop_first();
+        }
+    }
+
+    pub(super) fn finish(self) -> impl Iterator<Item = T> {
+        self.kept.into_values().rev()
+    }
+}
+
+
+

@@ -2,18 +2,27 @@
 
 use std::fmt;
 use std::future::pending;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::time::SystemTime;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 
-use super::WaitingMessages;
-use super::whole_queue::Census;
-use crate::broker::backend::{Change, Count, StorageKey, WaitQueue};
+use super::{WaitingMessages, WaitingMessage};
+use crate::broker::backend::{Change, Count, StorageKey, WaitQueue, Part, RetryPlace, Emptying, Presence, Survey};
 use crate::codec::queue::origin_of;
-use crate::error::Result;
+use crate::error::{Result, Error, ErrorKind};
 use crate::precompiled::Precompiled;
-use crate::tools::failure::Attempt;
-use crate::tools::scope::Scope;
+use crate::tools::partial_failure::Attempt;
+use crate::tools::conditions::{Scope, Conditions, require_choice};
+use crate::error::text::age;
+use crate::broker::Broker;
+use crate::source::SourceOptions;
+
+
+
+
 
 /// The number of messages that one request changes.
 const BATCH: usize = 1_000;
@@ -178,3 +187,439 @@ impl fmt::Debug for Plan {
             .finish_non_exhaustive()
     }
 }
+
+// JOINED: Plans a change of the messages that a filter selects.
+
+const GAP: &str = "this queue is ordered by key: if you delete these messages, later messages with the same keys \
+     will still be handled, even if they depend on the deleted ones";
+
+const IN_FLIGHT: &str = "a message that is in flight cannot be changed; stop its consumer first";
+
+/// The keys that a scan has found, and the messages that cannot be changed.
+#[derive(Default)]
+pub(super) struct Found {
+    keys: Vec<StorageKey>,
+    /// The number of such messages for each reason.
+    skipped: BTreeMap<&'static str, usize>,
+    scope: Scope,
+}
+
+impl<F> WaitingMessages<F> {
+    /// Finds the selected messages, to delete them. Those that a consumer receives before the run are skipped.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` without a filter or [`all`](Self::all). `NotFound` if the queue does not exist. `Unsupported` on RabbitMQ,
+    /// SQS and Kafka, and for a stream on Redis or NATS that other groups may read.
+    pub async fn plan_delete(&self) -> Result<Plan> {
+        require_choice(self.takes_all || self.conditions.narrows(), "delete messages", &self.queue)?;
+        self.plain().plan("delete messages", Change::Delete).await
+    }
+
+    /// Finds the selected messages that are delayed, to make them ready. Each keeps its attempt.
+    ///
+    /// On RabbitMQ over `amqp://`, this takes no filter except a limit.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` and `Unsupported`, as for [`plan_delete`](Self::plan_delete).
+    pub async fn plan_run_now(&self) -> Result<Plan> {
+        let parts: &[_] = if self.parts.contains(&Part::Delayed) { &[Part::Delayed] } else { &[] };
+        WaitingMessages { parts, ..*self.plain() }.plan("run messages now", Change::RunNow).await
+    }
+}
+
+impl WaitingMessages {
+    #[inline(never)]
+    fn plan(&self, operation: &'static str, change: Change) -> Precompiled<'_, Result<Plan>> {
+        Box::pin(async move {
+            if change == Change::RunNow
+                && let Some(plan) = self.plan_wait_queues(operation).await?
+            {
+                return Ok(plan);
+            }
+            self.refuse(operation, self.broker.live_facts().no_changes)?;
+            let mut found = Found::default();
+            self.find(&mut found).await?;
+            let unacked = if change == Change::Delete && self.conditions.ids.is_some() {
+                None
+            } else {
+                self.hidden_retries_caveat().await?
+            };
+            self.plan_found(operation, change, found, unacked).await
+        })
+    }
+
+    /// Plans to end the delays in wait queues, which can only be read from their heads.
+    async fn plan_wait_queues(&self, operation: &'static str) -> Result<Option<Plan>> {
+        const UNLISTED: &str = "the user may not see the wait queues, in which RabbitMQ keeps delayed messages; \
+            grant it the read permission on `<queue>.wait.*`";
+        let selects_all = self.conditions == Conditions::default() && !self.parts.is_empty();
+        if self.broker.live_facts().retries != RetryPlace::WaitQueues || !selects_all {
+            return Ok(None);
+        }
+        let content = Content::of(self).await?;
+        self.refuse(operation, content.lacks_wait_queues.then_some(UNLISTED))?;
+        // The key of each message is the name of its wait queue.
+        let keys = content
+            .wait_queues
+            .iter()
+            .flat_map(|queue| (0..queue.messages).map(|_| StorageKey::from(queue.name.clone())));
+        let keys = Vec::from_iter(keys.take(self.limit));
+        let caveat = (content.delayed_in_place > 0).then(|| {
+            format!(
+                "about {} messages will remain delayed until they are due, because windlass cannot shorten \
+                 a delay that RabbitMQ applies itself (`x-delayed-retry-type`)",
+                content.delayed_in_place
+            )
+        });
+        Ok(Some(Plan::new(self.clone(), keys.len() as u64, Work::Change(Change::RunNow, keys), caveat)))
+    }
+
+    /// Adds the selected messages to `found`.
+    pub(super) async fn find(&self, found: &mut Found) -> Result<()> {
+        let now = self.broker.clock().wall();
+        let mut keep = |waiting: WaitingMessage, key| {
+            match key {
+                StorageKey::Fixed(reason) => *found.skipped.entry(reason).or_default() += 1,
+                StorageKey::InFlight(_) => *found.skipped.entry(IN_FLIGHT).or_default() += 1,
+                key => {
+                    found.keys.push(key);
+                    found.scope.note(&waiting.message, || Some(state(&waiting, now)));
+                }
+            }
+            ControlFlow::Continue(())
+        };
+        self.search(&mut keep).await
+    }
+
+    /// Returns `Unsupported` if there are matches, and none of them can be changed.
+    pub(super) async fn plan_found(
+        &self,
+        operation: &'static str,
+        change: Change,
+        Found { keys, skipped, scope }: Found,
+        caveat: Option<String>,
+    ) -> Result<Plan> {
+        if keys.is_empty() && !skipped.is_empty() {
+            let reasons = Vec::from_iter(skipped.keys().copied());
+            self.refuse(operation, Some(&reasons.join("; also, ")))?;
+        }
+        let skipped = skipped
+            .into_iter()
+            .map(|(reason, count)| format!("{count} of the messages will be skipped: {reason}"));
+        let leaves_gap =
+            change == Change::Delete && !keys.is_empty() && self.broker.keeps_order(&self.queue).await;
+        let caveats = skipped.chain(caveat).chain(leaves_gap.then(|| GAP.to_owned()));
+        let plan = Plan::new(self.clone(), keys.len() as u64, Work::Change(change, keys), caveats);
+        let part = match self.parts {
+            [Part::Ready] => Some("ready".to_owned()),
+            [Part::Delayed] => Some("delayed".to_owned()),
+            _ => None,
+        };
+        let filters = part.into_iter().chain(self.conditions.describe()).collect();
+        Ok(Plan { scope: Scope { filters, ..scope }, ..plan })
+    }
+}
+
+fn state(WaitingMessage { is_delayed, due_at, .. }: &WaitingMessage, now: SystemTime) -> String {
+    match (is_delayed, due_at) {
+        (true, Some(time)) => format!("due in {}", age(time.duration_since(now).unwrap_or_default())),
+        (true, None) => "delayed".to_owned(),
+        (false, _) => "ready".to_owned(),
+    }
+}
+
+
+
+
+// JOINED: Empties or deletes a whole queue.
+
+/// The facts that show whether a queue still has only the messages that were counted.
+#[derive(Clone, Copy)]
+pub(super) struct Census {
+    messages: u64,
+    settled: Option<u64>,
+}
+
+impl Census {
+    fn of(content: &Content) -> Self {
+        Self { messages: content.current(), settled: content.settled() }
+    }
+
+    /// Returns the reason to think that the queue has messages that it did not have at an earlier census.
+    fn news_since(self, earlier: Self) -> Option<String> {
+        let (before, now) = (earlier.messages, self.messages);
+        if now > before {
+            return Some(format!("its number of messages has grown from {before} to {now} since the count"));
+        }
+        (now > 0 && self.settled != earlier.settled)
+            .then(|| "it has been consumed since the count, so its messages may be new ones".to_owned())
+    }
+}
+
+impl Plan {
+    /// Finds the ready and the delayed messages of a queue, to delete them. The queue and its dead letters stay.
+    ///
+    /// Messages that arrive later stay, too. For that, this reads the whole queue, and keeps a few dozen bytes for each
+    /// message. RabbitMQ and SQS can only delete all messages at once, so there the run also takes the later ones.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` on Kafka, and for a stream on Redis or NATS that other groups
+    /// may read.
+    #[doc(alias("purge", "purge_queue", "queue_purge"))]
+    pub async fn empty_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
+        WaitingMessages::new(broker, queue).options(options.clone()).plan_emptying().await
+    }
+
+    /// Counts all messages of a queue, to [delete the queue](Broker::delete_queue) with them. Its dead letters stay.
+    ///
+    /// The run counts again, and returns `Refused` if it finds that further messages may have arrived. On RabbitMQ, it
+    /// also deletes the wait queues.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist.
+    pub async fn delete_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
+        WaitingMessages::new(broker, queue).options(options.clone()).plan_deletion().await
+    }
+
+    /// Lets the deletion of a queue take any messages that have arrived, because nobody has confirmed a count.
+    #[doc(hidden)]
+    pub fn whatever_it_holds(mut self) -> Self {
+        if let Work::DeleteQueue(confirmed) = &mut self.work {
+            *confirmed = None;
+        }
+        self
+    }
+}
+
+impl WaitingMessages {
+    #[inline(never)]
+    fn plan_emptying(self) -> Precompiled<'static, Result<Plan>> {
+        Box::pin(async move {
+            match self.broker.live_facts().emptying {
+                Emptying::Never(reason) => Err(self.unsupported("empty queue", reason)),
+                Emptying::AtOnce { takes_all, caveat } => self.plan_at_once(takes_all, caveat).await,
+                Emptying::ByKeys => {
+                    let content = Content::of(&self).await?;
+                    // With a limit, publishers cannot keep the search going.
+                    let counted = self.clone().limit(content.known().try_into().unwrap_or(usize::MAX));
+                    let mut found = Found::default();
+                    // Deleting a retry first would free its key, and the messages behind it would run.
+                    counted.clone().ready().find(&mut found).await?;
+                    counted.delayed().find(&mut found).await?;
+                    let caveat = self.hidden_retries_caveat().await?.or(content.in_flight_caveat());
+                    self.plan_found("empty queue", Change::Delete, found, caveat).await
+                }
+            }
+        })
+    }
+
+    async fn plan_at_once(self, takes_all: bool, caveat: &str) -> Result<Plan> {
+        let content = Content::of(&self).await?;
+        let total = if takes_all { content.all() } else { content.purgeable() };
+        let count = total.value().unwrap_or(content.survey.stats.ready);
+        let caveats = [
+            Some(caveat.to_owned()),
+            content.wait_queue_caveat(),
+            content.in_flight_caveat().filter(|_| !takes_all),
+        ];
+        let reports_estimate = content.survey.estimates.ready;
+        let plan = Plan::new(self, count, Work::Purge(content.wait_queues), caveats.into_iter().flatten());
+        Ok(Plan { total: total.with_value(count), reports_estimate, ..plan })
+    }
+
+    #[inline(never)]
+    fn plan_deletion(self) -> Precompiled<'static, Result<Plan>> {
+        Box::pin(async move {
+            let content = Content::of(&self).await?;
+            if let Some(refusal) = content.survey.no_deletion {
+                return Err(refusal);
+            }
+            let caveats = [
+                content.breakdown(),
+                content.has_consumer().then(|| {
+                    "a consumer is still using this queue; stop the consumer before you delete the queue"
+                        .to_owned()
+                }),
+                content.wait_queue_caveat(),
+                self.broker.live_facts().deletion_caveat.map(Into::into),
+            ];
+            let (count, work) = (content.known(), Work::DeleteQueue(Some(Census::of(&content))));
+            let total = content.all().with_value(count);
+            let plan = Plan::new(self, count, work, caveats.into_iter().flatten());
+            Ok(Plan { total, reports_estimate: !total.is_exact(), ..plan })
+        })
+    }
+
+    /// Empties the queue with the broker's command, and adds the deleted messages to `done`.
+    pub(super) async fn purge(&self, wait_queues: &[WaitQueue], done: &mut u64) -> Result<()> {
+        let (broker, plain) = (&self.broker, SourceOptions::default());
+        let empty = |view| broker.call("empty queue", move |backend| backend.tools().empty(view));
+        // In this order, a message whose delay ends meanwhile is not missed.
+        for wait in wait_queues {
+            *done += empty(broker.view(&wait.name, &plain)?).await?;
+        }
+        *done += empty(broker.view(&self.queue, &self.options)?).await?;
+        Ok(())
+    }
+
+    /// Deletes the queue, unless it has other messages than the confirmed ones. Returns their number.
+    pub(super) async fn delete_queue(&self, confirmed: Option<Census>) -> Result<u64> {
+        let Self { broker, queue, .. } = self;
+        let content = Content::of(self).await?;
+        if let Some(news) = confirmed.and_then(|confirmed| Census::of(&content).news_since(confirmed)) {
+            let text = format!(
+                "the queue was not deleted, because {news}; stop its publishers and consumers, and try again"
+            );
+            let error = Error::new(ErrorKind::Refused, "delete queue").with_transient(false);
+            return Err(error.with_message(text).with_context("queue", queue));
+        }
+        broker.delete_queue(queue).await?;
+        // The driver finds only the wait queues of the current stored format.
+        for wait in content.reported_wait_queues() {
+            broker.delete_queue(&wait.name).await.map_err(|error| {
+                Error::new(ErrorKind::Other, "delete queue")
+                    .with_message(
+                        "the queue was deleted, but not all of its wait queues; delete them by name",
+                    )
+                    .with_context("wait queue", &wait.name)
+                    .with_source(error)
+            })?;
+        }
+        Ok(content.known())
+    }
+}
+
+
+
+
+// JOINED: Counts the messages that a repair of a whole queue would affect.
+
+pub(super) struct Content {
+    pub(super) survey: Survey,
+    pub(super) wait_queues: Vec<WaitQueue>,
+    /// True if the queue may have wait queues that the user may not see.
+    pub(super) lacks_wait_queues: bool,
+    /// The messages that RabbitMQ delays within the queue.
+    pub(super) delayed_in_place: u64,
+    has_report: bool,
+    has_partial_stats: bool,
+    has_wait_queues: bool,
+}
+
+impl Content {
+    pub(super) async fn of(WaitingMessages { broker, queue, options, .. }: &WaitingMessages) -> Result<Self> {
+        let mut survey = broker.survey(queue, options).await?;
+        let report = broker.report(queue).await?;
+        let wait_queues = broker.wait_queues(queue, report.as_ref()).await?;
+        let facts = broker.live_facts();
+        let has_wait_queues = facts.retries == RetryPlace::WaitQueues;
+        if let Some(report) = &report {
+            survey = survey.with_report(report);
+            // The report can be older than the deliveries, and "about 0" invites a quick confirmation.
+            survey.stats.in_flight.take_if(|count| *count == 0 && survey.presence != Presence::Absent);
+        }
+        Ok(Self {
+            survey,
+            lacks_wait_queues: has_wait_queues && wait_queues.is_none(),
+            delayed_in_place: report.as_ref().and_then(|report| report.stats?.delayed).unwrap_or(0),
+            wait_queues: wait_queues.unwrap_or_default(),
+            has_report: report.is_some(),
+            has_partial_stats: facts.has_partial_stats,
+            has_wait_queues,
+        })
+    }
+
+    pub(super) fn has_consumer(&self) -> bool {
+        self.survey.presence == Presence::Present
+    }
+
+    fn in_wait_queues(&self) -> u64 {
+        self.wait_queues.iter().map(|queue| queue.messages).sum()
+    }
+
+    /// Returns the sum of the known numbers. Wait queues can be counted before the broker has statistics.
+    pub(super) fn known(&self) -> u64 {
+        self.survey.known() + if self.survey.stats.delayed.is_none() { self.in_wait_queues() } else { 0 }
+    }
+
+    /// Like [`known`](Self::known), without the messages in flight that a report still has after their consumer has left.
+    pub(super) fn current(&self) -> u64 {
+        let outdated = self.survey.stats.in_flight.filter(|_| self.has_report && !self.has_consumer());
+        self.known() - outdated.unwrap_or(0)
+    }
+
+    /// Returns the number of settlements so far, unless it is unknown or lags.
+    pub(super) fn settled(&self) -> Option<u64> {
+        self.survey.totals.filter(|_| !self.has_partial_stats).map(|totals| totals.settled)
+    }
+
+    /// Returns the wait queues that the management API has listed.
+    pub(super) fn reported_wait_queues(&self) -> &[WaitQueue] {
+        if self.has_report { &self.wait_queues } else { &[] }
+    }
+
+    pub(super) fn all(&self) -> Count {
+        let survey = &self.survey;
+        match self.has_partial_stats {
+            true => survey.ready() + survey.delayed() + survey.in_flight(),
+            // Elsewhere, a missing number is a part of another one.
+            false => survey.ready().with_value(survey.known()),
+        }
+    }
+
+    /// Returns the messages that a purge of the queue and its wait queues deletes.
+    pub(super) fn purgeable(&self) -> Count {
+        let is_all_apart = self.has_wait_queues && self.delayed_in_place == 0;
+        self.survey.ready()
+            + if is_all_apart { Count::Exact(self.in_wait_queues()) } else { self.survey.delayed() }
+    }
+
+    /// Names the parts of a total that is not exact.
+    pub(super) fn breakdown(&self) -> Option<String> {
+        let survey = &self.survey;
+        let [ready, delayed, in_flight] =
+            [survey.ready(), survey.delayed(), survey.in_flight()].map(in_words);
+        (!self.all().is_exact()).then(|| {
+            format!(
+                "the message count is not exact (ready: {ready}, delayed: {delayed}, in flight: {in_flight})"
+            )
+        })
+    }
+
+    pub(super) fn in_flight_caveat(&self) -> Option<String> {
+        match self.survey.in_flight() {
+            Count::Exact(count @ 1..) => Some(format!("messages in flight ({count}) will not be deleted")),
+            Count::Approximate(count @ 1..) => {
+                Some(format!("messages in flight (about {count}) will not be deleted"))
+            }
+            Count::Unknown if self.has_consumer() => {
+                Some("any messages in flight will not be deleted".to_owned())
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn wait_queue_caveat(&self) -> Option<String> {
+        const HIDDEN: &str = "delayed messages will not be deleted, because the user may not see the wait queues; to \
+            delete them too, grant it the configure and read permissions on `<queue>.wait.*`";
+        const OLDER: &str = "messages that windlass 0.1 has delayed will not be deleted, because only RabbitMQ's \
+            management API finds them; if there are any, use `--admin-url` or `Connector::management_api`";
+        let text = if self.lacks_wait_queues { HIDDEN } else { OLDER };
+        (self.has_wait_queues && !self.has_report).then(|| text.to_owned())
+    }
+}
+
+fn in_words(count: Count) -> String {
+    match count {
+        Count::Exact(count) => count.to_string(),
+        Count::Approximate(count) => format!("about {count}"),
+        Count::Unknown => "unknown".to_owned(),
+    }
+}
+
+
+

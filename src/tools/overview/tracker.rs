@@ -6,9 +6,10 @@ mod tests;
 use std::time::{Duration, Instant};
 
 use super::flow::{FAILING_MESSAGES, Meter, SHORTEST, WINDOW};
-use super::recent::Recent;
+use super::broker_history::Recent;
 use super::{Counts, QueueStatus, StuckReason, Verdict};
 use crate::broker::backend::{Count, Totals};
+
 
 /// The facts besides its counts on which the verdict about a queue depends.
 #[derive(Debug, Clone, Copy, Default)]

@@ -15,12 +15,14 @@ use tokio::task;
 use tokio_util::sync::CancellationToken;
 
 use super::gates::{Stop, Ticket, is_opening, stop_if_crashed};
-use super::plan::{Fault, Site};
-use super::world::{Hold, InstanceId, State, World};
+use crate::testing::crash_test::plan::{Fault, Site};
+use super::{Hold, InstanceId, State, World};
 use crate::clock::{Clock, SystemClock, after};
 use crate::consumer::probe::{ANY_KEY, Probe, ProbedConsumer};
 use crate::handler;
 use crate::message::Message;
+
+
 
 /// The real time after which a call that waits for I/O is taken to wait for a lock of another call.
 const IO_PATIENCE: Duration = Duration::from_millis(25);
@@ -30,7 +32,7 @@ const START_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The code that makes a call.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Caller {
+pub(in crate::testing::crash_test) enum Caller {
     Consumer,
     /// A loop in a task, or in the start function. Its call lasts from `receive` to the settlement of this token.
     Loop {
@@ -42,28 +44,28 @@ pub(super) enum Caller {
 }
 
 /// Work that the service has begun, and that the scheduler waits for.
-pub(super) struct Call {
-    pub(super) instance: InstanceId,
-    pub(super) caller: Caller,
+pub(in crate::testing::crash_test) struct Call {
+    pub(in crate::testing::crash_test) instance: InstanceId,
+    pub(in crate::testing::crash_test) caller: Caller,
     /// The first message, and the number of this call among those for it.
     subject: Option<(usize, usize)>,
     waits: usize,
     /// `None` outside of a consumer.
-    pub(super) cancellation: Option<CancellationToken>,
+    pub(in crate::testing::crash_test) cancellation: Option<CancellationToken>,
     /// The deadlines of its sleeps on the clock of the broker.
-    pub(super) sleeps: Vec<Instant>,
+    pub(in crate::testing::crash_test) sleeps: Vec<Instant>,
     /// The real time of its last step.
     last_step: Instant,
 }
 
 impl Call {
-    pub(super) fn next_site(&mut self) -> Option<Site> {
+    pub(in crate::testing::crash_test) fn next_site(&mut self) -> Option<Site> {
         self.waits += 1;
         self.subject.map(|(message, call)| Site::Call { message, call, wait: self.waits })
     }
 
     /// Returns the site of the wait that has begun. Unless it is at a gate, it is counted only at its end.
-    pub(super) fn current_site(&self, is_at_gate: bool) -> Option<Site> {
+    pub(in crate::testing::crash_test) fn current_site(&self, is_at_gate: bool) -> Option<Site> {
         self.subject.map(|(message, call)| Site::Call {
             message,
             call,
@@ -72,14 +74,14 @@ impl Call {
     }
 
     /// Returns true if the call has waited for so long that other calls should continue without it.
-    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+    pub(in crate::testing::crash_test) fn is_overdue(&self, now: Instant) -> bool {
         now > after(self.last_step, if self.caller == Caller::Start { START_PATIENCE } else { IO_PATIENCE })
     }
 }
 
 impl State {
     /// Returns the call to which the running code belongs. In a loop that holds several messages, that is the newest.
-    pub(super) fn current_call(&self) -> Option<u64> {
+    pub(in crate::testing::crash_test) fn current_call(&self) -> Option<u64> {
         let (instance, current) = (self.current.instance, task::try_id());
         let is_current = |call: &Call| match call.caller {
             Caller::Consumer => false,
@@ -90,7 +92,7 @@ impl State {
         self.current.call.or_else(|| calls.find(|(_, call)| is_current(call)).map(|(id, _)| *id))
     }
 
-    pub(super) fn find_call(&self, instance: InstanceId, is_caller: impl Fn(Caller) -> bool) -> Option<u64> {
+    pub(in crate::testing::crash_test) fn find_call(&self, instance: InstanceId, is_caller: impl Fn(Caller) -> bool) -> Option<u64> {
         self.calls
             .iter()
             .find(|(_, call)| call.instance == instance && is_caller(call.caller))
@@ -98,7 +100,7 @@ impl State {
     }
 
     /// Returns the calls that wait neither at a gate nor for the clock.
-    pub(super) fn waiting_calls(&self) -> impl Iterator<Item = &Call> {
+    pub(in crate::testing::crash_test) fn waiting_calls(&self) -> impl Iterator<Item = &Call> {
         let is_at_gate = |id: u64| self.gates.iter().any(|gate| gate.call == Some(id));
         self.calls
             .iter()
@@ -106,19 +108,19 @@ impl State {
             .map(|(_, call)| call)
     }
 
-    pub(super) fn note_step(&mut self, call: Option<u64>) {
+    pub(in crate::testing::crash_test) fn note_step(&mut self, call: Option<u64>) {
         self.steps += 1;
         if let Some(call) = call.and_then(|call| self.calls.get_mut(&call)) {
             call.last_step = SystemClock.now();
         }
     }
 
-    pub(super) fn describe_call(&self, message: usize, call: usize) -> String {
+    pub(in crate::testing::crash_test) fn describe_call(&self, message: usize, call: usize) -> String {
         let name = self.trace.name(message);
         if call == 1 { format!("the call for {name}") } else { format!("call {call} for {name}") }
     }
 
-    pub(super) fn describe(&self, call: &Call) -> String {
+    pub(in crate::testing::crash_test) fn describe(&self, call: &Call) -> String {
         call.subject
             .map_or("the start function".to_owned(), |(message, call)| self.describe_call(message, call))
     }
@@ -126,7 +128,7 @@ impl State {
 
 impl World {
     /// Adds a call, and starts the calls of a second instance that the plan has for its messages.
-    pub(super) fn begin_call(
+    pub(in crate::testing::crash_test) fn begin_call(
         &self,
         state: &mut State,
         instance: InstanceId,
@@ -178,7 +180,7 @@ impl World {
     }
 
     /// Removes a call that has its result. The service can crash here, before the settlement.
-    pub(super) fn complete_call(&self, state: &mut State, id: u64) {
+    pub(in crate::testing::crash_test) fn complete_call(&self, state: &mut State, id: u64) {
         let Some((message, call)) = self.remove_call(state, id).and_then(|call| call.subject) else { return };
         let site = Site::Call { message, call, wait: Site::END };
         state.trace.sites.push(site);
@@ -190,7 +192,7 @@ impl World {
         }
     }
 
-    pub(super) fn remove_call(&self, state: &mut State, id: u64) -> Option<Call> {
+    pub(in crate::testing::crash_test) fn remove_call(&self, state: &mut State, id: u64) -> Option<Call> {
         state.holds.retain(|hold| hold.call != id);
         state.steps += 1;
         self.moved.notify_waiters();
@@ -198,7 +200,7 @@ impl World {
     }
 
     /// Notes that the start function has done its part.
-    pub(super) fn complete_start(&self, state: &mut State, instance: InstanceId) {
+    pub(in crate::testing::crash_test) fn complete_start(&self, state: &mut State, instance: InstanceId) {
         if let Some(start) = state.find_call(instance, |caller| caller == Caller::Start) {
             self.remove_call(state, start);
         }
@@ -206,7 +208,7 @@ impl World {
 }
 
 /// The probe for the consumers of a run.
-pub(super) struct Calls(pub(super) Arc<World>);
+pub(in crate::testing::crash_test) struct Calls(pub(in crate::testing::crash_test) Arc<World>);
 
 impl Probe for Calls {
     fn note_consumer(&self, queue: &str, is_ordered: bool, consumer: ProbedConsumer) {
@@ -254,7 +256,7 @@ impl Probe for Calls {
 }
 
 /// A call of a consumer, or the start function, with a gate behind each wait.
-pub(super) struct Watched<F> {
+pub(in crate::testing::crash_test) struct Watched<F> {
     world: Arc<World>,
     /// `None` for the start function, whose waits count only while it holds a message.
     call: Option<u64>,
@@ -280,7 +282,7 @@ impl Wake for Alarm {
 }
 
 impl<F: Future + Unpin> Watched<F> {
-    pub(super) fn new(world: &Arc<World>, call: Option<u64>, future: F) -> Self {
+    pub(in crate::testing::crash_test) fn new(world: &Arc<World>, call: Option<u64>, future: F) -> Self {
         let ticket =
             call.map(|_| world.running(|current| current.call = call, || Ticket::new(world, Stop::Start)));
         let alarm =

@@ -3,13 +3,27 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::any::Any;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 
-use super::gates;
-use super::instance::{Condition, Instance, Starting, Threads};
-use super::random::Random;
-use super::world::{InstanceId, State, World};
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use futures::task::AtomicWaker;
+use parking_lot::{Condvar, Mutex};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::yield_now;
+
+use super::{gates, InstanceId, State, World};
+use crate::testing::crash_test::random::Random;
 use crate::broker::Broker;
-use crate::clock::{Clock, SystemClock, after};
+use crate::clock::{Clock, SystemClock, after, within};
+use super::calls::{Caller, Watched};
+
+
+
 
 /// The time without traffic, on the clock of the broker, after which a run with empty queues ends.
 const QUIET: Duration = Duration::from_secs(5);
@@ -27,9 +41,9 @@ const LONGEST_JUMP: Duration = Duration::from_secs(86_400);
 const MAX_JUMPS_IN_HOLD: u32 = 50;
 
 /// The user's functions, with the state of this run.
-pub(super) struct Service {
-    pub(super) start: Box<dyn Fn(Broker) -> Starting + Send>,
-    pub(super) until: Option<Box<dyn Fn() -> Condition + Send>>,
+pub(in crate::testing::crash_test) struct Service {
+    pub(in crate::testing::crash_test) start: Box<dyn Fn(Broker) -> Starting + Send>,
+    pub(in crate::testing::crash_test) until: Option<Box<dyn Fn() -> Condition + Send>>,
 }
 
 enum Move {
@@ -57,7 +71,7 @@ struct Scheduler {
 }
 
 /// Runs the service on this thread until its work is done, and then ends it. Returns the reason if that fails.
-pub(super) fn run(world: Arc<World>, service: Service) -> Result<(), String> {
+pub(in crate::testing::crash_test) fn run(world: Arc<World>, service: Service) -> Result<(), String> {
     world.enter();
     let (now, seed) = (SystemClock.now(), world.plan.seed);
     let deadline = after(now, world.options.timeout);
@@ -290,3 +304,154 @@ fn explain_start(instance: InstanceId, error: &str) -> String {
         format!("The start function has failed: {error}")
     }
 }
+
+// JOINED: One process of the service. It has its own runtime, because only the end of a runtime stops every task that a handler spawns.
+
+/// The real time after which the other instance gets its turn, although tasks still run.
+const LONGEST_TURN: Duration = Duration::from_millis(200);
+
+/// The future of the start function. Its value keeps the service alive.
+pub(in crate::testing::crash_test) type Starting = LocalBoxFuture<'static, Result<Box<dyn Any>, String>>;
+
+/// The future of the condition of `until`.
+pub(in crate::testing::crash_test) type Condition = LocalBoxFuture<'static, Result<bool, String>>;
+
+/// The tasks of an instance run only during [`run_until_idle`](Self::run_until_idle) and [`wait`](Self::wait).
+pub(in crate::testing::crash_test) struct Instance {
+    pub(in crate::testing::crash_test) id: InstanceId,
+    runtime: Runtime,
+    idle: Arc<Idle>,
+    pub(in crate::testing::crash_test) local: Local,
+}
+
+/// The futures that are no tasks, so that they need not be `Send`.
+pub(in crate::testing::crash_test) struct Local {
+    world: Arc<World>,
+    starting: Option<Watched<Starting>>,
+    pub(in crate::testing::crash_test) started: Option<Result<Box<dyn Any>, String>>,
+    pub(in crate::testing::crash_test) condition: Option<Condition>,
+    pub(in crate::testing::crash_test) verdict: Option<Result<bool, String>>,
+}
+
+/// Set when the runtime has no task to run.
+#[derive(Default)]
+struct Idle {
+    is_idle: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// Counts the threads of `spawn_blocking` of all instances. A crash cannot stop them, so it waits for them.
+#[derive(Default)]
+pub(in crate::testing::crash_test) struct Threads {
+    spawned: AtomicUsize,
+    ended: Mutex<usize>,
+    changed: Condvar,
+}
+
+impl Threads {
+    /// Returns false if a thread still runs after `limit`.
+    pub(in crate::testing::crash_test) fn wait_for_end(&self, limit: Duration) -> bool {
+        let is_running = |ended: &mut usize| *ended < self.spawned.load(Ordering::SeqCst);
+        !self.changed.wait_while_for(&mut self.ended.lock(), is_running, limit).timed_out()
+    }
+}
+
+impl Instance {
+    pub(in crate::testing::crash_test) fn start(
+        world: &Arc<World>,
+        id: InstanceId,
+        threads: &Arc<Threads>,
+        starting: Starting,
+    ) -> Result<Self, String> {
+        let idle = Arc::<Idle>::default();
+        // The waker in `idle` refers to the runtime, so a strong reference would keep its files open forever.
+        let (parked, spawning, ending) = (Arc::downgrade(&idle), Arc::clone(threads), Arc::clone(threads));
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .on_thread_park(move || {
+                if let Some(idle) = parked.upgrade() {
+                    idle.is_idle.store(true, Ordering::SeqCst);
+                    idle.waker.wake();
+                }
+            })
+            // Unlike `on_thread_start`, this runs before the thread exists, so no crash can miss it.
+            .thread_name_fn(move || {
+                format!("windlass-crash-test-{}", spawning.spawned.fetch_add(1, Ordering::SeqCst))
+            })
+            .on_thread_stop(move || {
+                *ending.ended.lock() += 1;
+                ending.changed.notify_all();
+            })
+            .build()
+            .map_err(|error| format!("The runtime for the service could not be created: {error}"))?;
+        world.begin_call(&mut world.lock(), id, Caller::Start, &[]);
+        let starting = Some(Watched::new(world, None, starting));
+        let local =
+            Local { world: Arc::clone(world), starting, started: None, condition: None, verdict: None };
+        Ok(Self { id, runtime, idle, local })
+    }
+
+    /// Runs the tasks until they all wait.
+    pub(in crate::testing::crash_test) fn run_until_idle(&mut self) {
+        let idle = Arc::clone(&self.idle);
+        self.run(LONGEST_TURN, async move {
+            // The runtime looks at its sockets and timers after a yield.
+            yield_now().await;
+            idle.is_idle.store(false, Ordering::SeqCst);
+            poll_fn(|context| {
+                idle.waker.register(context.waker());
+                if idle.is_idle.load(Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        });
+    }
+
+    /// Runs the tasks until a call has moved, for at most `limit` of real time.
+    pub(in crate::testing::crash_test) fn wait(&mut self, limit: Duration) {
+        let world = Arc::clone(&self.local.world);
+        self.run(limit, world.moved.notified());
+    }
+
+    fn run(&mut self, limit: Duration, stop: impl Future<Output = ()>) {
+        let (id, local, mut stop) = (self.id, &mut self.local, pin!(stop));
+        local.world.lock().current.instance = id;
+        let running = poll_fn(|context| {
+            local.poll(id, context);
+            stop.as_mut().poll(context)
+        });
+        self.runtime.block_on(within(&SystemClock, limit, running));
+    }
+
+    /// Drops all tasks. The generation has ended before, so their destructors reach neither the broker nor a point.
+    pub(in crate::testing::crash_test) fn kill(self) {
+        let Self { id, runtime, local, .. } = self;
+        local.world.lock().current.instance = id;
+        {
+            let _entered = runtime.enter();
+            drop(local);
+        }
+        // A thread of this instance can wait for a lock of the other one, so `Threads` waits when both are gone.
+        runtime.shutdown_background();
+    }
+}
+
+impl Local {
+    fn poll(&mut self, id: InstanceId, context: &mut Context<'_>) {
+        if let Some(Poll::Ready(started)) =
+            self.starting.as_mut().map(|starting| starting.poll_unpin(context))
+        {
+            (self.starting, self.started) = (None, Some(started));
+            self.world.complete_start(&mut self.world.lock(), id);
+        }
+        if let Some(condition) = &mut self.condition
+            && let Poll::Ready(verdict) =
+                self.world.running(|current| current.is_condition = true, || condition.poll_unpin(context))
+        {
+            (self.condition, self.verdict) = (None, Some(verdict));
+            self.world.moved.notify_waiters();
+        }
+    }
+}
+
+
+

@@ -9,10 +9,10 @@ use futures::future::{BoxFuture, select};
 use tokio::task;
 
 use super::calls::Caller;
-use super::faulty::{Faulty, Injector};
+use crate::testing::crash_test::faulty::{Faulty, Injector};
 use super::gates::{Stop, pass, stop_if_crashed};
-use super::plan::Fault;
-use super::world::{InstanceId, State, World};
+use crate::testing::crash_test::plan::Fault;
+use super::{InstanceId, State, World};
 use crate::clock::{Clock, after};
 use crate::drivers::memory::{Interceptor, MemoryDriver};
 use crate::engine::{Action, Driver, Engine, Fetch};
@@ -20,12 +20,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
 
+
+
 /// The delay of the first late message of a plan. The clock moves only when all other messages are handled.
 const LATENESS: Duration = Duration::from_millis(100);
 
 /// A message that an instance has not settled yet.
-pub(super) struct Delivery {
-    pub(super) instance: InstanceId,
+pub(in crate::testing::crash_test) struct Delivery {
+    pub(in crate::testing::crash_test) instance: InstanceId,
     /// The place of the message in the trace.
     number: usize,
     message: Message,
@@ -34,14 +36,14 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn new(instance: InstanceId, number: usize, message: Message) -> Self {
+    pub(in crate::testing::crash_test) fn new(instance: InstanceId, number: usize, message: Message) -> Self {
         Self { instance, number, message, is_fetched: true }
     }
 }
 
 impl State {
     /// Returns the token of the oldest delivery of a message to an instance.
-    pub(super) fn find_token(&self, instance: InstanceId, message: usize) -> Option<u64> {
+    pub(in crate::testing::crash_test) fn find_token(&self, instance: InstanceId, message: usize) -> Option<u64> {
         let mut deliveries = self.deliveries.iter();
         deliveries
             .find(|(_, delivery)| delivery.instance == instance && delivery.number == message)
@@ -53,7 +55,7 @@ impl World {
     /// Hands the message of a call to the second instance, or to the only one. Returns the token of the new delivery.
     ///
     /// Returns `None` if the message is not in flight on the memory broker.
-    pub(super) fn deliver_again(
+    pub(in crate::testing::crash_test) fn deliver_again(
         &self,
         state: &mut State,
         call: u64,
@@ -70,7 +72,7 @@ impl World {
     }
 
     /// Lets the next fetch of its instance return a delivery.
-    pub(super) fn hand_over(&self, state: &mut State, token: u64, delivery: Delivery) {
+    pub(in crate::testing::crash_test) fn hand_over(&self, state: &mut State, token: u64, delivery: Delivery) {
         state.deliveries.insert(token, Delivery { is_fetched: false, ..delivery });
         self.handed.notify_waiters();
     }
@@ -97,7 +99,7 @@ impl World {
 }
 
 /// Connects the memory broker with the run of the current thread.
-pub(super) struct Interception;
+pub(in crate::testing::crash_test) struct Interception;
 
 impl Interceptor for Interception {
     fn source(&self, driver: MemoryDriver, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource> {
