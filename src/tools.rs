@@ -7,7 +7,7 @@ mod conditions;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
 pub mod dead_letters;
-mod partial_failure;
+mod error_patterns;
 #[cfg(feature = "json")]
 pub mod json_lines;
 pub mod live;
@@ -15,6 +15,6 @@ pub mod live;
 pub mod metrics;
 pub mod overview;
 mod pacer;
+mod partial_failure;
 #[doc(hidden)]
 pub mod transfer;
-mod error_patterns;

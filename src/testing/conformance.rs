@@ -98,20 +98,20 @@ mod rules;
 mod stale;
 mod steps;
 
-use std::future::Future;
-use std::sync::Arc;
-use std::time::Duration;
 use std::any::type_name;
 use std::collections::BTreeSet;
+use std::future::Future;
 use std::io::{Write, stderr};
 use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 #[doc(hidden)]
-pub use keyed::run_keyed;
+pub use cases::run;
 #[doc(hidden)]
-pub use rules::run;
+pub use keyed::run_keyed;
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
@@ -228,8 +228,6 @@ macro_rules! __conformance_tests {
     };
 }
 
-// JOINED: Collects and reports the checks that a case could not run.
-
 /// The extent and the reason of each skip in one case.
 #[derive(Default)]
 struct Skips(Mutex<BTreeSet<(&'static str, String)>>);
@@ -268,6 +266,3 @@ impl<H> Deref for Case<H> {
         &self.harness
     }
 }
-
-
-

@@ -148,21 +148,17 @@ mod trace;
 mod world;
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::BTreeSet;
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
-
-
 pub use run::Queues;
 pub use search::{FailedRun, Report};
 
-use self::world::gates::Stop;
-use self::world::scheduler::{Condition, Starting, Service};
 use self::panics::catch_quietly;
 use self::run::Assertion;
 use crate::broker::Broker;
@@ -195,7 +191,7 @@ const REPLAY_VARIABLE: &str = "WINDLASS_CRASH_REPLAY";
 /// }
 /// ```
 pub async fn point(label: &str) {
-    world::gates::pass(|| Stop::Point(label.to_owned())).await;
+    world::wait_at_point(label).await;
 }
 
 /// The value that an assertion returns: `()`, or a `Result` whose error fails the run.
@@ -381,7 +377,7 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
     ) -> Result<Report, FailedRun> {
         let Self { setup, start, until, options } = self;
         let (setup, start, until, assertion) = (&setup, &start, &until, &assertion);
-        let subject = move || {
+        let fixture = move || {
             async move {
                 let state = setup().await;
                 let until = until.clone().map(|until| {
@@ -397,7 +393,7 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
             }
             .boxed_local()
         };
-        search::search(&subject, options, until.is_some()).boxed_local().await
+        search::search(&fixture, options, until.is_some()).boxed_local().await
     }
 }
 
@@ -406,8 +402,6 @@ impl<S> fmt::Debug for CrashTest<S> {
         f.debug_struct("CrashTest").field("options", &self.options).finish_non_exhaustive()
     }
 }
-
-// JOINED: The settings of a crash test.
 
 #[derive(Debug)]
 struct Options {
@@ -443,5 +437,14 @@ impl Default for Options {
     }
 }
 
+/// The user's functions, with the state of this run.
+struct Service {
+    start: Box<dyn Fn(Broker) -> Starting + Send>,
+    until: Option<Box<dyn Fn() -> Condition + Send>>,
+}
 
+/// The future of the start function. Its value keeps the service alive.
+type Starting = LocalBoxFuture<'static, Result<Box<dyn Any>, String>>;
 
+/// The future of the condition of `until`.
+type Condition = LocalBoxFuture<'static, Result<bool, String>>;

@@ -1,39 +1,27 @@
 //! The conditions that select both dead letters and waiting messages. Does no I/O.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet, BTreeMap};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::SystemTime;
-use std::fmt;
 
 use super::error_patterns;
 use crate::codec::charset::readable_body;
 use crate::codec::compression::MAX_BYTES;
+use crate::error::text::shorten;
+use crate::error::{Error, ErrorKind, Result};
 use crate::handler::routes::cut_kind;
 use crate::message::{HeaderValue, Message};
 use crate::source::DeadLetter;
-use crate::error::text::shorten;
-use crate::error::{Error, ErrorKind, Result};
 
+/// The number of messages that a confirmation names.
+const NAMED: usize = 10;
 
-
-/// A message must meet each condition that is set, with any of its values. An empty text is in no message.
-#[derive(Clone, Default, PartialEq)]
-pub(super) struct Conditions {
-    /// An empty set selects nothing.
-    pub(super) ids: Option<BTreeSet<String>>,
-    pub(super) kinds: Vec<String>,
-    pub(super) keys: Vec<String>,
-    pub(super) errors: Vec<String>,
-    /// Each name is a separate condition.
-    pub(super) headers: Vec<(String, Option<String>)>,
-    pub(super) texts: Vec<String>,
-    pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
-    /// True if the program has passed an empty list for a condition.
-    pub(super) has_empty_list: bool,
-}
+/// The length at which an id, a key or the value of a filter is cut.
+const MAX_CHARACTERS: usize = 100;
 
 /// The type argument of a selection after a filter for one value, such as `id` or `cause`.
 ///
@@ -50,6 +38,22 @@ pub(super) struct Conditions {
 /// ```
 #[derive(Debug)]
 pub struct Narrowed<F>(PhantomData<F>);
+
+/// A message must meet each condition that is set, with any of its values. An empty text is in no message.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Conditions {
+    /// An empty set selects nothing.
+    pub(super) ids: Option<BTreeSet<String>>,
+    pub(super) kinds: Vec<String>,
+    pub(super) keys: Vec<String>,
+    pub(super) errors: Vec<String>,
+    /// Each name is a separate condition.
+    pub(super) headers: Vec<(String, Option<String>)>,
+    pub(super) texts: Vec<String>,
+    pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
+    /// True if the program has passed an empty list for a condition.
+    pub(super) has_empty_list: bool,
+}
 
 impl Conditions {
     pub(super) fn add_ids(&mut self, ids: impl IntoIterator<Item: Into<String>>) {
@@ -79,6 +83,29 @@ impl Conditions {
             let mut values = self.headers.iter().filter(|(other, _)| other == name);
             values.any(|(_, value)| value.is_none() || value.as_deref() == scalar_text(found).as_deref())
         })
+    }
+
+    pub(super) fn describe(&self) -> impl Iterator<Item = String> {
+        let Self { ids, kinds, keys, errors, headers, texts, fingerprints: _, has_empty_list } = self;
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for (name, value) in headers {
+            let header = value.as_ref().map_or_else(|| name.clone(), |value| format!("{name}={value}"));
+            by_name.entry(name).or_default().push(header);
+        }
+        let others = [
+            any_of("id", ids.iter().flatten()),
+            any_of("kind", kinds),
+            any_of("key", keys),
+            any_of("error contains", errors),
+            any_of("body contains", texts),
+            has_empty_list.then(|| "an empty list".to_owned()),
+        ];
+        others.into_iter().chain(by_name.into_values().map(|values| any_of("header", values))).flatten()
+    }
+
+    /// Returns true if these conditions name some messages.
+    pub(super) fn narrows(&self) -> bool {
+        *self != Self::default()
     }
 }
 
@@ -157,14 +184,6 @@ pub(super) fn fingerprint(message: &Message) -> u64 {
     hasher.finish()
 }
 
-// JOINED: Describes the messages that a change selects, and refuses a change that selects all by accident. Does no I/O.
-
-/// The number of messages that a confirmation names.
-const NAMED: usize = 10;
-
-/// The length at which an id, a key or the value of a filter is cut.
-const MAX_CHARACTERS: usize = 100;
-
 /// The messages of a plan, in the words of its confirmation.
 #[derive(Clone, Default)]
 pub struct Scope {
@@ -198,31 +217,6 @@ pub(super) fn any_of(label: &str, values: impl IntoIterator<Item: AsRef<str>>) -
     (!values.is_empty()).then(|| format!("{label} {}", values.join(" or ")))
 }
 
-impl Conditions {
-    pub(super) fn describe(&self) -> impl Iterator<Item = String> {
-        let Self { ids, kinds, keys, errors, headers, texts, fingerprints: _, has_empty_list } = self;
-        let mut by_name = BTreeMap::<_, Vec<_>>::new();
-        for (name, value) in headers {
-            let header = value.as_ref().map_or_else(|| name.clone(), |value| format!("{name}={value}"));
-            by_name.entry(name).or_default().push(header);
-        }
-        let others = [
-            any_of("id", ids.iter().flatten()),
-            any_of("kind", kinds),
-            any_of("key", keys),
-            any_of("error contains", errors),
-            any_of("body contains", texts),
-            has_empty_list.then(|| "an empty list".to_owned()),
-        ];
-        others.into_iter().chain(by_name.into_values().map(|values| any_of("header", values))).flatten()
-    }
-
-    /// Returns true if these conditions name some messages.
-    pub(super) fn narrows(&self) -> bool {
-        *self != Self::default()
-    }
-}
-
 /// Returns `Invalid` unless the program has said which messages it means.
 pub(super) fn require_choice(has_chosen: bool, operation: &'static str, queue: &str) -> Result<()> {
     if has_chosen {
@@ -231,6 +225,3 @@ pub(super) fn require_choice(has_chosen: bool, operation: &'static str, queue: &
     let text = "no filter is set, so nothing was changed; add one, such as `ids`, or call `all` to select every message";
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("queue", queue))
 }
-
-
-

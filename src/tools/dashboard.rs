@@ -40,6 +40,7 @@
 
 mod access;
 mod editor;
+mod groups;
 mod jobs;
 mod letters;
 mod marks;
@@ -51,41 +52,43 @@ mod waiting;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use askama::Template;
 use axum::Router;
-use axum::extract::{State, OriginalUri};
-use axum::http::header::{CONTENT_TYPE, self};
-use axum::response::{IntoResponse, Html, Redirect, Response};
+use axum::extract::{OriginalUri, State};
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use askama::Template;
-use axum::http::StatusCode;
 
 use self::access::Access;
 use self::jobs::{Jobs, Task};
 use self::message::Records;
-use super::overview::monitor::Monitor;
-use super::overview::{Overview, QueueMetrics};
-use crate::clock::within;
-use crate::error::{Error, ErrorKind, Result, Chain};
-use crate::precompiled::Precompiled;
 use self::selection::{List, Selection};
+use super::dead_letters::DeadLetters;
+use super::overview::monitor::{Fault, Freshness, Monitor, Snapshot};
+use super::overview::{Overview, QueueMetrics, QueueStatus};
 use crate::broker::backend::{Emptying, RetryPlace};
-use crate::tools::overview::QueueStatus;
-use crate::tools::overview::monitor::{Board, Fault, Patience};
+use crate::clock::within;
 #[cfg(feature = "confluent-avro")]
 use crate::codec::RecordViewer;
-
-
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::message::Message;
+use crate::precompiled::Precompiled;
 
 /// The length of the shortest token.
 const MIN_TOKEN: usize = 16;
 
 /// The time for which the end of a dashboard waits for its requests and its runs.
-const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A page takes each count that is due, and waits only a moment for it.
+const FRESHNESS: Freshness = Freshness { max_age: Duration::ZERO, timeout: Duration::from_millis(500) };
 
 /// The settings of a dashboard.
 #[derive(Clone)]
@@ -96,15 +99,6 @@ pub struct Dashboard {
     has_public_metrics: bool,
     is_read_only: bool,
     records: Records,
-}
-
-/// The state that all requests share.
-struct App {
-    overview: Overview,
-    is_read_only: bool,
-    records: Records,
-    monitor: Arc<Monitor>,
-    jobs: Jobs,
 }
 
 impl Dashboard {
@@ -190,7 +184,10 @@ impl Dashboard {
                 () = stop.cancelled() => {}
             }
             let stopped = async { tokio::join!(app.jobs.stop(), serving).1 };
-            within(&*app.overview.broker.clock(), STOP_LIMIT, stopped).await.unwrap_or(Ok(())).map_err(failed)
+            within(&*app.overview.broker.clock(), STOP_TIMEOUT, stopped)
+                .await
+                .unwrap_or(Ok(()))
+                .map_err(failed)
         })
     }
 
@@ -260,14 +257,6 @@ impl Dashboard {
     }
 }
 
-async fn metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
-    ([(CONTENT_TYPE, QueueMetrics::CONTENT_TYPE)], QueueMetrics(Arc::clone(&app.monitor)).render().await)
-}
-
-fn invalid(text: String) -> Error {
-    Error::new(ErrorKind::Invalid, "serve dashboard").with_message(text)
-}
-
 impl fmt::Debug for Dashboard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Dashboard")
@@ -277,24 +266,17 @@ impl fmt::Debug for Dashboard {
     }
 }
 
-// JOINED: The parts that all pages share: the counts, rendering, the page for errors, and the static files.
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::Invalid, "serve dashboard").with_message(text)
+}
 
-/// A page takes each count that is due, and waits only a moment for it.
-const PATIENCE: Patience = Patience { pause: Duration::ZERO, wait: Duration::from_millis(500) };
-
-/// The content of the bar at the top of a page, and the buttons that a page may have.
-struct Frame {
-    system: &'static str,
-    location: Option<Box<str>>,
-    /// The lists of messages that the broker can show.
-    lists: &'static [List],
+/// The state that all requests share.
+struct App {
+    overview: Overview,
     is_read_only: bool,
-    can_change: bool,
-    can_empty: bool,
-    /// True if delayed messages can only run all at once.
-    can_run_all: bool,
-    /// True if the messages in flight include those that wait for a retry.
-    has_retries_in_flight: bool,
+    records: Records,
+    monitor: Arc<Monitor>,
+    jobs: Jobs,
 }
 
 impl App {
@@ -316,13 +298,13 @@ impl App {
         }
     }
 
-    async fn board<T>(&self, read: impl FnOnce(&Board, Instant) -> T) -> T {
-        self.monitor.read(PATIENCE, read).await
+    async fn snapshot<T>(&self, read: impl FnOnce(&Snapshot, Instant) -> T) -> T {
+        self.monitor.read(FRESHNESS, read).await
     }
 
-    /// Like [`board`](Self::board), for a page that has waited for its count already.
-    async fn last_board<T>(&self, read: impl FnOnce(&Board, Instant) -> T) -> T {
-        self.monitor.read(Patience { wait: Duration::ZERO, ..PATIENCE }, read).await
+    /// Like [`snapshot`](Self::snapshot), for a page that has waited for its count already.
+    async fn last_snapshot<T>(&self, read: impl FnOnce(&Snapshot, Instant) -> T) -> T {
+        self.monitor.read(Freshness { timeout: Duration::ZERO, ..FRESHNESS }, read).await
     }
 
     /// Returns the status of the selected queue. No other queues than those of the overview may be read.
@@ -330,10 +312,10 @@ impl App {
         if let Some(mistake) = selection.mistake() {
             return Err(self.problem(StatusCode::BAD_REQUEST, "The selection is invalid", mistake));
         }
-        let find = |board: &Board, now| {
-            board.find(&selection.name, selection.group()).cloned().ok_or(board.fault(now))
+        let find = |snapshot: &Snapshot, now| {
+            snapshot.find(&selection.name, selection.group()).cloned().ok_or(snapshot.fault(now))
         };
-        self.board(find).await.map_err(|fault| match fault {
+        self.snapshot(find).await.map_err(|fault| match fault {
             Some(Fault { title, text }) => self.problem(StatusCode::BAD_GATEWAY, title, text),
             None => self.problem(
                 StatusCode::NOT_FOUND,
@@ -363,14 +345,53 @@ impl App {
         self.problem(status, "The request failed", Chain(error).to_string())
     }
 
-    fn problem(
-        &self,
-        status: StatusCode,
-        title: &'static str,
-        text: impl Into<String>,
-    ) -> Failure {
+    fn problem(&self, status: StatusCode, title: &'static str, text: impl Into<String>) -> Failure {
         Failure { frame: self.frame(), status, title, text: text.into() }
     }
+
+    /// Returns the first selected dead letter.
+    async fn dead_letter(&self, selection: &Selection) -> Result<Message, Failure> {
+        let read = |letters: DeadLetters| async move {
+            let mut first = None;
+            let keep = |message| {
+                first = Some(message);
+                ControlFlow::Break(())
+            };
+            letters.scan(keep).await.map(|_| first)
+        };
+        let message = self.read_letters(&self.idle_status(selection).await?, selection, read).await;
+        message.map_err(|error| self.failure(&error))?.ok_or_else(|| {
+            let text = "It was redriven or deleted, or another consumer is holding it.";
+            self.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
+        })
+    }
+
+    /// Reads dead letters, until the request ends.
+    async fn read_letters<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        status: &QueueStatus,
+        selection: &Selection,
+        read: impl FnOnce(DeadLetters) -> F,
+    ) -> Result<T> {
+        let stop: CancellationToken = self.jobs.stop_signal();
+        let work = read(selection.letters(&self.overview).until(stop.clone().cancelled_owned()));
+        self.jobs.run_exclusive(status, stop, work).await
+    }
+}
+
+/// The content of the bar at the top of a page, and the buttons that a page may have.
+struct Frame {
+    system: &'static str,
+    location: Option<Box<str>>,
+    /// The lists of messages that the broker can show.
+    lists: &'static [List],
+    is_read_only: bool,
+    can_change: bool,
+    can_empty: bool,
+    /// True if delayed messages can only run all at once.
+    can_run_all: bool,
+    /// True if the messages in flight include those that wait for a retry.
+    has_retries_in_flight: bool,
 }
 
 /// A page in place of the requested one.
@@ -398,6 +419,10 @@ fn render(template: &impl Template) -> Response {
     }
 }
 
+async fn metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
+    ([(CONTENT_TYPE, QueueMetrics::CONTENT_TYPE)], QueueMetrics(Arc::clone(&app.monitor)).render().await)
+}
+
 /// Leads to the first page, with the token in the query. The path of a nested router does not end with a slash.
 async fn start(OriginalUri(uri): OriginalUri) -> Redirect {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
@@ -408,12 +433,9 @@ async fn start(OriginalUri(uri): OriginalUri) -> Redirect {
 }
 
 async fn style() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("dashboard/style.css"))
+    ([(CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("dashboard/style.css"))
 }
 
 async fn script() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], include_str!("dashboard/script.js"))
+    ([(CONTENT_TYPE, "text/javascript; charset=utf-8")], include_str!("dashboard/script.js"))
 }
-
-
-

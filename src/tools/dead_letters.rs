@@ -86,30 +86,27 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::{BoxFuture, FutureExt, Shared};
 
-
 pub use super::conditions::Narrowed;
 pub use breakdown::{Breakdown, CauseGroup};
 pub use edit::Edit;
 pub use plan::Plan;
 
-pub(super) use run::Action;
 #[cfg(feature = "dashboard")]
 pub(super) use breakdown::Tally;
 pub(super) use location::Location;
 
-use super::conditions::{require_choice, any_of};
+use self::breakdown::is_in_group;
+use super::conditions::{Conditions, any_of, any_or_none, require_choice};
+use super::partial_failure::{BulkChange, is_refusal};
 use crate::broker::Broker;
 use crate::broker::backend::Count;
 use crate::codec::queue::origin_of;
-use crate::error::Result;
-use crate::precompiled::Precompiled;
-use crate::source::{SourceOptions, Cause, DeadLetter};
-use self::run::Action;
-use self::breakdown::is_in_group;
 use crate::error::text::duration;
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::precompiled::Precompiled;
 use crate::source::expiry::{EXPIRED, is_expired_letter};
-use crate::tools::conditions::{Conditions, any_or_none};
+use crate::source::{Cause, DeadLetter, SourceOptions};
 
 /// The dead letters of one queue, or those that match a filter.
 ///
@@ -310,7 +307,7 @@ impl<F> DeadLetters<F> {
 
     /// Selects one [`CauseGroup`], and replaces the conditions that waiting messages have, too.
     #[cfg(feature = "dashboard")]
-    pub(super) fn exactly(mut self, group: Option<u64>, conditions: super::conditions::Conditions) -> Self {
+    pub(super) fn exactly(mut self, group: Option<u64>, conditions: Conditions) -> Self {
         (self.filter.group, self.filter.conditions) = (group, conditions);
         self
     }
@@ -439,7 +436,7 @@ impl DeadLetters {
     fn check_choice(&self, action: Action) -> Result<()> {
         let is_harmless = action == Action::Redrive && self.edit.is_none();
         let has_chosen = is_harmless || self.takes_all || self.filter.narrows();
-        require_choice(has_chosen, action.attempt().operation, &self.queue)
+        require_choice(has_chosen, action.bulk_change().operation, &self.queue)
     }
 
     /// Returns these dead letters for the search that precedes a run, whose progress must not count them as done.
@@ -559,7 +556,34 @@ impl Summary {
     }
 }
 
-// JOINED: Decides which dead letters a command selects. Each command asks here, so all of them agree. Does no I/O.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    Redrive,
+    Delete,
+    /// Makes room for dead letters that are still to be seen.
+    MoveToEnd,
+}
+
+impl Action {
+    fn bulk_change(self) -> BulkChange {
+        let (operation, participle, copies) = match self {
+            Self::Redrive => ("redrive", "redriven", true),
+            Self::Delete => ("purge", "deleted", false),
+            Self::MoveToEnd => ("move", "moved", true),
+        };
+        BulkChange { operation, things: "dead letters", participle, copies }
+    }
+
+    /// Completes the error of deleting a dead letter. After a copy, even a refusal does not mean that nothing has changed.
+    fn not_deleted(self, error: Error) -> Error {
+        if self != Self::Redrive || !is_refusal(&error) {
+            return error;
+        }
+        Error::new(ErrorKind::Unconfirmed, "redrive")
+            .with_message("a dead letter was copied to its queue, but could not be deleted")
+            .with_source(error)
+    }
+}
 
 /// A dead letter must meet each condition that is set, with any of its values.
 #[derive(Clone, Default, PartialEq)]
@@ -658,13 +682,13 @@ enum Verdict {
     /// The message cannot be redriven, because it names another queue or none.
     Foreign,
     /// The message may belong to another queue that shares the dead-letter queue.
-    Neighbour,
+    OtherQueue,
 }
 
 impl Selector<'_> {
     /// Returns true if the filter asks for a message with this verdict, which no command for another queue would take.
     fn leaves_behind(&self, message: &Message, verdict: Verdict) -> bool {
-        if !matches!(verdict, Verdict::Foreign | Verdict::Neighbour) {
+        if !matches!(verdict, Verdict::Foreign | Verdict::OtherQueue) {
             return false;
         }
         let letter = DeadLetter::of(message);
@@ -677,11 +701,11 @@ impl Selector<'_> {
         let letter = DeadLetter::of(message);
         let origin = letter.as_ref().map(|letter| &*letter.queue).filter(|queue| !queue.is_empty());
         let is_named = || self.filter.conditions.ids.as_ref().is_some_and(|ids| ids.contains(message.id()));
-        let is_adopted = || self.includes_unknown_origin || is_named();
+        let is_included = || self.includes_unknown_origin || is_named();
         match (origin.map(|queue| origin_of(queue).unwrap_or(queue) == self.queue), self.action) {
-            (Some(false), _) if self.may_be_shared => Verdict::Neighbour,
-            (None, Some(_)) if self.may_be_shared && !is_adopted() => Verdict::Neighbour,
-            (None, Some(Action::Redrive)) if !is_adopted() => Verdict::Foreign,
+            (Some(false), _) if self.may_be_shared => Verdict::OtherQueue,
+            (None, Some(_)) if self.may_be_shared && !is_included() => Verdict::OtherQueue,
+            (None, Some(Action::Redrive)) if !is_included() => Verdict::Foreign,
             (Some(false), Some(Action::Redrive)) => Verdict::Foreign,
             _ if !self.filter.matches(message, letter.as_ref(), self.now) => Verdict::Kept,
             (_, Some(Action::Redrive)) if self.is_too_late(message) => Verdict::Expired,
@@ -695,6 +719,3 @@ impl Selector<'_> {
             && !self.filter.asks_for_expired(message)
     }
 }
-
-
-

@@ -48,7 +48,6 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, from_value, json};
 
-
 // Only for the CLI.
 #[doc(hidden)]
 pub use self::import::{Import, Imported};
@@ -56,9 +55,9 @@ pub use self::import::{Import, Imported};
 use crate::drivers::exports;
 use crate::error::text::Charset;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Message, Route, HeaderValue, Headers};
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
 use crate::message::amqp::Properties;
+use crate::message::{HeaderValue, Headers, Message, Route};
 
 const VERSION: u32 = 1;
 
@@ -236,13 +235,12 @@ impl Amqp {
     }
 }
 
-// JOINED: Headers as JSON, with their exact types. The form in which drivers store them widens numbers.
-
 fn write_headers(headers: &Headers) -> Map<String, Value> {
     headers.iter().map(|(name, value)| (name.to_owned(), write_value(value))).collect()
 }
 
 /// Returns the JSON of a header.
+#[doc(hidden)] // only for the CLI
 pub fn write_value(value: &HeaderValue) -> Value {
     match value {
         HeaderValue::Null => Value::Null,
@@ -317,6 +315,3 @@ fn read_tagged(tag: &str, value: Value) -> Option<HeaderValue> {
         _ => None,
     }
 }
-
-
-

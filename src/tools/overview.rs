@@ -18,12 +18,12 @@
 //! An overview delivers no message, so it can be read as often as the broker can count. [`QueueMetrics`] turns it into
 //! gauges, and adds the throughput and the [verdict](crate::guide::reference::cli#verdicts) of each queue.
 
+mod broker_history;
 mod counts;
 mod flow;
 mod history;
 mod metrics;
 pub(super) mod monitor;
-mod broker_history;
 mod tracker;
 mod verdict;
 
@@ -31,8 +31,6 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
-
-
 
 pub use self::counts::Counts;
 pub use self::metrics::QueueMetrics;
@@ -45,26 +43,30 @@ pub use self::{flow::Flow, history::Trend, verdict::StuckReason, verdict::Verdic
 #[cfg(feature = "dashboard")]
 pub(super) use self::history::{HISTORY, History};
 
+use self::broker_history::Recent;
+use self::flow::WINDOW;
 use self::history::Histories;
 use self::tracker::{Signs, Tracker};
-use super::dead_letters::DeadLetters;
-use crate::broker::backend::{Remark, Count, Estimates, KeyCounts, Presence, Purpose, Report, RetryPlace, Survey, Threatened};
+use super::dead_letters::{DeadLetters, Location};
+use super::live::WaitingMessages;
+use crate::broker::backend::{
+    Estimates, KeyCounts, Presence, Purpose, Remark, Report, RetryPlace, Survey, Threatened,
+};
 use crate::broker::{Broker, ListedQueue};
-use crate::codec::queue::{origin_of, dead_letter_queue};
-use crate::error::{ErrorKind, Result, Chain, Error, Escaped};
+use crate::codec::queue::{dead_letter_queue, origin_of};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::source::SourceOptions;
-use self::flow::WINDOW;
-use self::broker_history::Recent;
-use crate::message::Message;
-use crate::tools::dead_letters::{DeadLetters, Location};
-use crate::tools::live::WaitingMessages;
 
 /// The number of queues that are counted at once.
 const MAX_CONCURRENT: usize = 8;
 
 /// The default of [`Overview::stuck_after`].
 const STUCK_AFTER: Duration = Duration::from_secs(180);
+
+/// The time within which any idle consumer takes a ready message.
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A choice of queues to count.
 #[derive(Debug, Clone)]
@@ -332,13 +334,6 @@ fn remove_dead_letter_queues(entries: &mut Vec<Entry>) {
     entries.retain(|entry| !names.contains(&entry.queue.name));
 }
 
-// JOINED: Collects the facts about one queue of an overview.
-// JOINED:
-// JOINED: Except on RabbitMQ and Kafka, a missing sign of a consumer counts only after a message has waited for 3 s.
-
-/// The time within which any idle consumer takes a ready message.
-const PICKUP_LIMIT: Duration = Duration::from_secs(3);
-
 /// A queue that is about to be counted.
 struct Entry {
     queue: ListedQueue,
@@ -358,11 +353,7 @@ struct Counted {
 }
 
 impl Entry {
-    async fn count(
-        &self,
-        broker: &Broker,
-        listed: &HashMap<&str, &ListedQueue>,
-    ) -> Result<Counted> {
+    async fn count(&self, broker: &Broker, listed: &HashMap<&str, &ListedQueue>) -> Result<Counted> {
         let location = self.location.as_ref().ok();
         let dead_report = location.and_then(|location| listed.get(&*location.queue)?.report.as_deref());
         // The queue behind an exchange can belong to other programs, so it shows nothing else about this one.
@@ -385,7 +376,7 @@ impl Entry {
                 Presence::Present => Some(true),
                 Presence::Absent => Some(false),
                 // A message can wait for its key however many consumers there are, so its age is no sign of them.
-                Presence::Silent => (oldest_unfinished >= Some(PICKUP_LIMIT)).then_some(false),
+                Presence::Silent => (oldest_unfinished >= Some(PICKUP_TIMEOUT)).then_some(false),
                 Presence::Unknown => None,
             },
             oldest_retry: survey.oldest_retry,
@@ -557,6 +548,3 @@ fn unless_disconnected<T>(result: Result<T>) -> Result<Result<T>> {
         result => Ok(result),
     }
 }
-
-
-

@@ -20,7 +20,7 @@ pub(super) fn worse(first: Result<(), Error>, second: Result<(), Error>) -> Resu
 }
 
 /// A change of many messages, in the words of its errors.
-pub(super) struct Attempt {
+pub(super) struct BulkChange {
     pub(super) operation: &'static str,
     pub(super) things: &'static str,
     pub(super) participle: &'static str,
@@ -28,7 +28,7 @@ pub(super) struct Attempt {
     pub(super) copies: bool,
 }
 
-impl Attempt {
+impl BulkChange {
     /// Adds to an error how far the change has got. Keeps its kind.
     pub(super) fn explain(&self, error: Error, done: u64) -> Error {
         let Self { operation, things, participle, copies } = *self;

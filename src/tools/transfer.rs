@@ -38,8 +38,8 @@ use futures::future::{BoxFuture, Either, FutureExt, Shared, ready};
 use futures::{SinkExt, StreamExt};
 use tokio_util::sync::CancellationToken;
 
-use super::partial_failure::Attempt;
 use super::pacer::Pacer;
+use super::partial_failure::BulkChange;
 use crate::broker::{Admission, Broker, Copying};
 use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
@@ -48,24 +48,23 @@ use crate::message::amqp::Mark;
 use crate::precompiled::Precompiled;
 use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt, SourceOptions, key_facts};
 
-
-
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
 const MAX_UNSETTLED: usize = 1_000;
 
 /// The limit for unconfirmed copies of the messages that have returned.
-const MAX_PUT_BACK: usize = 100;
+const MAX_DEMOTING: usize = 100;
 
 /// The time without a message after which the queue is counted.
 const QUIET: Duration = Duration::from_secs(2);
 
 /// The time to wait for messages that others hold, beyond their lease. A killed transfer returns them by then.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LEASE_MARGIN: Duration = Duration::from_secs(10);
 
 /// If the count lags, a transfer goes beyond it until this many messages in a row are newer than its start.
 const NEW_IN_A_ROW: u32 = 10;
 
-const MOVE: Attempt = Attempt { operation: "move", things: "messages", participle: "moved", copies: true };
+const MOVE: BulkChange =
+    BulkChange { operation: "move", things: "messages", participle: "moved", copies: true };
 
 /// A move of the messages of one queue to another.
 #[derive(Clone)]
@@ -102,7 +101,7 @@ pub struct Progress {
 struct Marks {
     moved: Mark,
     /// For one that has returned, and was put behind all others.
-    put_back: Mark,
+    demoted: Mark,
 }
 
 /// A source, with the state that receiving and copying share.
@@ -213,7 +212,7 @@ impl Transfer {
                 self.warn_about_order().await;
             }
             let marks = (self.from.live_facts().sorts_by_priority)
-                .then(|| Marks { moved: Mark::random(), put_back: Mark::random() });
+                .then(|| Marks { moved: Mark::random(), demoted: Mark::random() });
             while progress.moved < self.limit && (progress.left > 0 || lags) {
                 let allowed = self.limit - progress.moved;
                 let counted = progress.left.min(allowed);
@@ -279,21 +278,21 @@ impl Transfer {
             halt: CancellationToken::new(),
         };
         let (sender, deliveries) = mpsc::channel(8);
-        let (returner, returned) = mpsc::channel(8);
+        let (to_demote, returned) = mpsc::channel(8);
         let receiving = async {
             tokio::select! {
                 biased;
                 () = self.stop.clone() => Ok(false),
                 () = round.halt.cancelled() => Ok(false),
-                received = self.receive(&round, wanted, sender, returner) => received,
+                received = self.receive(&round, wanted, sender, to_demote) => received,
             }
         };
-        let (received, copied, put_back) =
-            tokio::join!(receiving, self.copy(&round, deliveries, progress), self.put_back(&round, returned));
+        let (received, copied, demoted) =
+            tokio::join!(receiving, self.copy(&round, deliveries, progress), self.demote(&round, returned));
         // Closing has less time for the messages that a copy must replace.
         let released = round.source.release().await;
         let closed = released.and(round.source.close().await);
-        copied.and(put_back).and(received).and_then(|has_received_all| closed.map(|()| has_received_all))
+        copied.and(demoted).and(received).and_then(|has_received_all| closed.map(|()| has_received_all))
     }
 
     /// Cancel safe, because closing the source requeues the messages that were not passed on.
@@ -302,7 +301,7 @@ impl Transfer {
         round: &Round<'_>,
         wanted: RangeInclusive<u64>,
         mut sender: mpsc::Sender<Delivery>,
-        mut returner: mpsc::Sender<Delivery>,
+        mut to_demote: mpsc::Sender<Delivery>,
     ) -> Result<bool> {
         let clock = &*self.from.clock();
         let mut pacer = Pacer::new(self.rate, clock.now());
@@ -313,7 +312,7 @@ impl Transfer {
                 return Ok(false);
             }
             pacer.ready(clock).await;
-            let Some(delivery) = self.next_unmoved(round, &mut returner).await? else { return Ok(false) };
+            let Some(delivery) = self.next_unmoved(round, &mut to_demote).await? else { return Ok(false) };
             pacer.count(clock.now());
             let is_new = delivery.message.ready_at().is_none_or(|time| time > start);
             new_in_a_row = if is_new { new_in_a_row + 1 } else { 0 };
@@ -322,21 +321,21 @@ impl Transfer {
         Ok(true)
     }
 
-    /// Like [`next`](Self::next), but passes the messages that have returned to the queue to `returner`.
+    /// Like [`next`](Self::next), but passes the messages that have returned to the queue to `to_demote`.
     async fn next_unmoved(
         &self,
         round: &Round<'_>,
-        returner: &mut mpsc::Sender<Delivery>,
+        to_demote: &mut mpsc::Sender<Delivery>,
     ) -> Result<Option<Delivery>> {
         while let Some(Delivery { message, receipt }) = self.next(round).await? {
             match round.marks {
                 Some(marks) if marks.moved.is_on(&message) && round.is_first => {
-                    let message = marks.put_back.put_on(message).behind_all();
-                    let passed = returner.feed(Delivery { message, receipt }).await;
+                    let message = marks.demoted.put_on(message).behind_all();
+                    let passed = to_demote.feed(Delivery { message, receipt }).await;
                     passed.map_err(|_| Error::new(ErrorKind::Closed, "move"))?;
                 }
                 // The messages from before the start have had their turn.
-                Some(marks) if marks.moved.is_on(&message) || marks.put_back.is_on(&message) => break,
+                Some(marks) if marks.moved.is_on(&message) || marks.demoted.is_on(&message) => break,
                 _ => return Ok(Some(Delivery { message, receipt })),
             }
         }
@@ -344,12 +343,12 @@ impl Transfer {
     }
 
     /// Replaces each message with a copy in the same queue. After an error, completes the copies that have started.
-    async fn put_back(&self, round: &Round<'_>, returned: mpsc::Receiver<Delivery>) -> Result<()> {
+    async fn demote(&self, round: &Round<'_>, returned: mpsc::Receiver<Delivery>) -> Result<()> {
         let replace = |Delivery { message, receipt }| async move {
             self.from.republish(&self.queue, &self.options, message).await?;
             round.source.ack(receipt).await
         };
-        let (mut outcomes, mut result) = (returned.map(replace).buffered(MAX_PUT_BACK), Ok(()));
+        let (mut outcomes, mut result) = (returned.map(replace).buffered(MAX_DEMOTING), Ok(()));
         while let Some(outcome) = outcomes.next().await {
             // After a lost connection, the message arrives again.
             if let Some(error) = outcome.err().filter(|error| error.kind() != ErrorKind::Stale) {
@@ -362,8 +361,8 @@ impl Transfer {
 
     /// Returns `None` if no further message is to be expected.
     async fn next(&self, Round { source, refused, .. }: &Round<'_>) -> Result<Option<Delivery>> {
-        let patience = source.capabilities().lease.unwrap_or_default().saturating_add(PATIENCE);
-        for round in 0..patience.as_secs() / QUIET.as_secs() {
+        let timeout = source.capabilities().lease.unwrap_or_default().saturating_add(LEASE_MARGIN);
+        for round in 0..timeout.as_secs() / QUIET.as_secs() {
             if let Some(delivery) = within(&*self.from.clock(), QUIET, source.receive()).await {
                 return delivery.map(Some);
             }
@@ -373,14 +372,14 @@ impl Transfer {
             }
             if round == 2 && key_facts(&**source).has_waiting {
                 tracing::warn!(
-                    target: "windlass::transfer", queue = self.queue, limit = ?patience,
+                    target: "windlass::transfer", queue = self.queue, limit = ?timeout,
                     "some messages cannot be moved yet, because an earlier message with the same key is in flight \
                      or delayed; stop the source queue's consumers, and release any delayed messages with \
                      `windlass messages run-now`"
                 );
             } else if round == 2 {
                 tracing::warn!(
-                    target: "windlass::transfer", queue = self.queue, limit = ?patience,
+                    target: "windlass::transfer", queue = self.queue, limit = ?timeout,
                     "the move is waiting for messages that another consumer is holding; stop the source \
                      queue's consumers so that the move can finish"
                 );

@@ -32,9 +32,9 @@ pub(crate) struct Plain {
 }
 
 impl Plain {
-    fn new(body: &[u8], room: &mut usize) -> Self {
-        let start = start(body, MIN_BYTES.max(*room)).to_vec();
-        *room = room.saturating_sub(start.len());
+    fn new(body: &[u8], budget: &mut usize) -> Self {
+        let start = start(body, MIN_BYTES.max(*budget)).to_vec();
+        *budget = budget.saturating_sub(start.len());
         Self { start, bytes: body.len() }
     }
 }
@@ -50,17 +50,17 @@ impl Decoded {
     async fn new(
         id: Option<SchemaId>,
         decoding: Option<impl Future<Output = windlass::Result<String>>>,
-        room: &mut usize,
+        budget: &mut usize,
     ) -> Option<Self> {
         let id = id?;
         let Some(decoding) = decoding else { return Some(Self { id, result: None }) };
         let result = match decoding.await {
-            Ok(json) if json.len() > MIN_BYTES.max(*room) => Err(format!(
+            Ok(json) if json.len() > MIN_BYTES.max(*budget) => Err(format!(
                 "the decoded output exceeds the limit of {MAX_BYTES} bytes; select fewer messages with \
                  `--limit` or `--id`"
             )),
             Ok(json) => {
-                *room = room.saturating_sub(json.len());
+                *budget = budget.saturating_sub(json.len());
                 Ok(json)
             }
             Err(error) => Err(explain(&error)),
@@ -73,7 +73,7 @@ impl Decoded {
     }
 
     /// Returns the reason why there is no JSON.
-    pub(crate) fn fault(&self) -> Option<&str> {
+    pub(crate) fn error_text(&self) -> Option<&str> {
         match &self.result {
             Some(result) => result.as_ref().err().map(String::as_str),
             None => Some("no schema registry is configured; pass `--registry-url`"),
@@ -83,19 +83,19 @@ impl Decoded {
 
 impl Shown {
     pub(crate) async fn all(messages: Vec<Message>, viewer: Option<&RecordViewer>) -> Vec<Self> {
-        let mut room = MAX_BYTES;
-        let mut json_room = MAX_BYTES;
+        let mut budget = MAX_BYTES;
+        let mut json_budget = MAX_BYTES;
         let mut all = Vec::new();
         for message in messages {
             let body = Decompress::new(Raw).decode(&message);
             let text = match body.as_ref().ok().and_then(|body| Charset::of(&message).ok()?.decode(body).ok())
             {
-                Some(Cow::Owned(text)) => Some(Plain::new(text.as_bytes(), &mut room)),
+                Some(Cow::Owned(text)) => Some(Plain::new(text.as_bytes(), &mut budget)),
                 Some(Cow::Borrowed(_)) | None => None,
             };
             let plain = match body {
                 Ok(body) if body == message.body() => None,
-                Ok(body) => Some(Ok(Plain::new(&body, &mut room))),
+                Ok(body) => Some(Ok(Plain::new(&body, &mut budget))),
                 Err(error) => Some(Err(error.to_string())),
             };
             // The start of the body has the id, so it is not decompressed again.
@@ -107,9 +107,10 @@ impl Shown {
                 Some(Err(_)) => None,
                 None => SchemaId::of(&message),
             };
-            let decoded = Decoded::new(id, viewer.map(|viewer| viewer.body(&message)), &mut json_room).await;
+            let decoded =
+                Decoded::new(id, viewer.map(|viewer| viewer.body(&message)), &mut json_budget).await;
             let key = viewer.map(|viewer| viewer.key(&message));
-            let key = Decoded::new(SchemaId::of_key(&message), key, &mut json_room).await;
+            let key = Decoded::new(SchemaId::of_key(&message), key, &mut json_budget).await;
             all.push(Self { message, plain, text, decoded, key });
         }
         all
@@ -133,7 +134,7 @@ impl Shown {
 
     /// Returns the reason if the first `shown` bytes of [`body`](Self::body) are not the whole plain body.
     pub(crate) fn note(&self, shown: usize) -> Option<String> {
-        let (bytes, fault) = match self.readable() {
+        let (bytes, error_text) = match self.readable() {
             Some(Ok(plain)) if self.json().is_none() => (plain.bytes, None),
             Some(Err(error)) => (self.body().len(), Some(format!("not decompressed: {error}"))),
             _ => (self.body().len(), None),
@@ -143,7 +144,7 @@ impl Shown {
             false => "`dlq export` writes the whole body, still compressed",
         };
         let cut = (shown < bytes).then(|| format!("showing only the first {shown} of {bytes} bytes; {fix}"));
-        fault.into_iter().chain(cut).reduce(|fault, cut| format!("{fault}; {cut}"))
+        error_text.into_iter().chain(cut).reduce(|error_text, cut| format!("{error_text}; {cut}"))
     }
 }
 

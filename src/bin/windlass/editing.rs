@@ -14,7 +14,7 @@ use windlass::{Error, ErrorKind, Message, Result};
 
 use super::args::letters::Changes;
 use super::args::{Consent, variable};
-use super::terminal::{Exit, Output, agrees, note, printable, warn_of};
+use super::terminal::{Exit, Output, confirm, note, printable, warn_of};
 use super::{files, views};
 
 /// The size of the largest file with a new body.
@@ -115,7 +115,7 @@ async fn redrive(
     if dry_run {
         return Ok(Output::new(format!("{} would be edited and redriven", printable(&id)), json(1)));
     }
-    if !yes && !agrees(format!("Redrive {id} to {queue} with these changes?"), stop).await {
+    if !yes && !confirm(format!("Redrive {id} to {queue} with these changes?"), stop).await {
         return Ok(Output::unconfirmed("redriven"));
     }
     let done = plan.run().await?.done;

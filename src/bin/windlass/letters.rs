@@ -17,7 +17,7 @@ use super::args::live::filtered;
 use super::args::registry::Registry;
 use super::bodies::Shown;
 use super::live::show_scope;
-use super::terminal::{Exit, Output, Progress, agrees, amount, stop_signal, warn_of};
+use super::terminal::{Exit, Output, Progress, amount, confirm, stop_signal, warn_of};
 use super::{editing, views};
 
 pub(crate) async fn run(
@@ -87,7 +87,7 @@ pub(crate) async fn run(
             progress.clear();
             show_scope(plan.scope(), planned.done);
             if stop.is_cancelled()
-                || planned.done > 0 && !agrees(question(&selection.queue, &planned), &stop).await
+                || planned.done > 0 && !confirm(question(&selection.queue, &planned), &stop).await
             {
                 return Ok(Output::unconfirmed("deleted"));
             }

@@ -15,7 +15,7 @@ use super::args::registry::Registry;
 use super::args::{Consent, WholeQueue};
 use super::bodies::{self, Shown};
 use super::terminal::{
-    self, Exit, Output, Progress, agrees, cell, note, printable, sparse_table, stop_signal,
+    self, Exit, Output, Progress, cell, confirm, note, printable, sparse_table, stop_signal,
 };
 use super::views;
 
@@ -99,7 +99,7 @@ pub(crate) async fn delete(
     let (mut count, mut total) = (repair.count(), repair.total());
     if !consent.dry_run {
         let question = format!("Delete the queue {queue} with {}?", terminal::messages(total));
-        if !consent.yes && !agrees(question, &stop_signal()).await {
+        if !consent.yes && !confirm(question, &stop_signal()).await {
             return Ok(Output::unconfirmed("deleted"));
         }
         (count, total) = run_and_count(if consent.yes { repair.whatever_it_holds() } else { repair }).await?;
@@ -146,7 +146,7 @@ async fn carry_out(
             .with_accuracy(total));
     }
     let is_needed = total != Count::Exact(0);
-    if is_needed && !yes && !agrees(question(queue, &terminal::messages(total)), &stop).await {
+    if is_needed && !yes && !confirm(question(queue, &terminal::messages(total)), &stop).await {
         return Ok(Output::unconfirmed(done));
     }
     let bar = Progress::new();

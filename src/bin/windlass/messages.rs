@@ -148,12 +148,12 @@ pub(crate) async fn transfer(
     let to = other.unwrap_or(from);
     let Move { queue, destination, limit, rate, dry_run, .. } = command;
     let elsewhere = other.map(|to| format!(" on another broker ({})", to.system())).unwrap_or_default();
-    let way = printable(&format!("from {queue} to {destination}{elsewhere}"));
+    let route = printable(&format!("from {queue} to {destination}{elsewhere}"));
     let mut transfer = Transfer::new(from, queue, to, destination).options(options.clone());
     if *dry_run {
         warn_of(&transfer.caveats(), queue);
         let (counts, ()) = tokio::try_join!(count(from, queue, options), check_destination(to, destination))?;
-        return Ok(preview_move(&counts, *limit, &way));
+        return Ok(preview_move(&counts, *limit, &route));
     }
     let bar = Progress::new();
     transfer = transfer.until(stop_signal().cancelled_owned()).on_progress(move |progress| {
@@ -163,7 +163,7 @@ pub(crate) async fn transfer(
     let progress = rate.iter().copied().fold(transfer, Transfer::rate).run().await?;
 
     let (moved, refused, left) = (progress.moved, progress.refused.len(), progress.left);
-    let mut text = format!("{} moved {way}", several(moved, "message"));
+    let mut text = format!("{} moved {route}", several(moved, "message"));
     if refused > 0 {
         text += &format!(
             "\n{refused} refused by the destination and kept in the source queue; showing the first {} errors",
@@ -211,7 +211,7 @@ async fn count(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<
     statuses.pop().ok_or_else(|| Error::new(ErrorKind::NotFound, "move").with_context("queue", queue))?.counts
 }
 
-fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
+fn preview_move(counts: &Counts, limit: Option<usize>, route: &str) -> Output {
     let moved = limit.map_or(counts.backlog(), |limit| counts.backlog().min(limit as u64));
     // A message in flight moves only if its consumer returns it.
     let is_exact = counts.ready().is_exact() && Some(moved) <= counts.ready().value();
@@ -225,7 +225,7 @@ fn preview_move(counts: &Counts, limit: Option<usize>, way: &str) -> Output {
         )
     });
     let json = json!({ "moved": moved, "refused": 0, "left": left, "dry_run": true });
-    Output::new(format!("{} would be moved {way}", terminal::messages(total)), json)
+    Output::new(format!("{} would be moved {route}", terminal::messages(total)), json)
         .with_accuracy(total)
         .with_notes(delayed)
 }

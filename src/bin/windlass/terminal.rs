@@ -98,7 +98,7 @@ pub(crate) fn warn_of(caveats: &[String], queue: &str) {
 }
 
 /// Returns true if the user confirms a change before `stop`. Asks on standard error, because standard output may go to a file.
-pub(crate) async fn agrees(question: String, stop: &CancellationToken) -> bool {
+pub(crate) async fn confirm(question: String, stop: &CancellationToken) -> bool {
     if stop.is_cancelled() {
         return false;
     }

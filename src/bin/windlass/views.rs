@@ -111,10 +111,10 @@ fn schema_facts(shown: &Shown) -> impl Iterator<Item = (&'static str, String)> {
     let key = shown.key.as_ref();
     let facts = [
         ("schema id", body.map(|body| body.id.to_string())),
-        ("not decoded", body.and_then(Decoded::fault).map(Into::into)),
+        ("not decoded", body.and_then(Decoded::error_text).map(Into::into)),
         ("key schema id", key.map(|key| key.id.to_string())),
         ("key", key.and_then(Decoded::json).map(Into::into)),
-        ("key not decoded", key.and_then(Decoded::fault).map(Into::into)),
+        ("key not decoded", key.and_then(Decoded::error_text).map(Into::into)),
     ];
     facts.into_iter().filter_map(|(name, value)| Some((name, value?)))
 }

@@ -9,20 +9,49 @@ use futures::future::{join, join_all};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use super::{Harness, Case};
-use super::steps::{NO_CLOSE, NO_CUTS, has_close, has_engine, has_extend, try_cut, Source, ack, arrives, close, cross_off, expect_all, expect_empty, expect_gone, expect_id, expect_lost, expect_nothing, expect_stale, ids, nack, next, only_dead_letter, open, pass_lease, publish, receive, receive_again, release, send, soon};
 use super::lease::Lease;
-use super::partitions::{hand_over, open_two, take_turns};
+use super::partitions::{expect_partition_handover, hand_over, open_two};
+use super::stale::{
+    a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
+};
+use super::steps::{
+    NO_CLOSE, NO_CUTS, Source, ack, arrives, close, cross_off, expect_all, expect_empty, expect_gone,
+    expect_id, expect_lost, expect_nothing, expect_stale, explained, finish, has_close, has_engine,
+    has_extend, ids, nack, next, only_dead_letter, open, pass_lease, publish, receive, receive_again,
+    release, send, try_cut, with_timeout,
+};
+use super::{Case, Harness, Skips};
 use crate::error::ErrorKind;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::{DeadLetter, Delivery, Health, Nack, Prefetch};
 
+const NO_LEASES: &str = "the broker does not use leases";
 
-pub(super) use super::stale::{
-    a_delivery_that_another_source_took_over_is_stale, a_delivery_that_arrived_again_is_stale,
-};
+const NOT_COUNTED: &str = "the broker does not count unsettled deliveries";
 
-pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &Case<H>) {
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __conformance_run {
+    ($($case:ident: $rule:literal,)+) => {
+        /// Runs one case. Panics if the source breaks the rule, or if a step of the harness fails.
+        pub async fn run<H: Harness>(case: &'static str) {
+            let harness = with_timeout("setting up", H::set_up(case)).await.expect("set up");
+            let harness = Case { harness, skips: Skips::default() };
+            let checks = async {
+                match case {
+                    $(stringify!($case) => explained($rule, Box::pin($case(&harness))).await,)+
+                    _ => panic!("there is no case {case}"),
+                }
+            };
+            Box::pin(checks).await;
+            finish(case, harness).await;
+        }
+    };
+}
+
+crate::__conformance_cases!(__conformance_run);
+
+async fn any_body_arrives_unchanged<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let bodies = [Vec::new(), (0..=255).collect(), vec![0x61; 200_000]];
     for body in bodies {
@@ -33,7 +62,7 @@ pub(super) async fn any_body_arrives_unchanged<H: Harness>(harness: &Case<H>) {
     }
 }
 
-pub(super) async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &Case<H>) {
+async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let list = vec![HeaderValue::I32(1), HeaderValue::Text("a".into()), HeaderValue::Null];
     let table: Headers = [("inner", HeaderValue::I64(-1))].into_iter().collect();
@@ -80,7 +109,7 @@ pub(super) async fn every_type_of_header_arrives_unchanged<H: Harness>(harness: 
     check(&retry(harness, &source, delivery).await);
 }
 
-pub(super) async fn id_and_properties_arrive<H: Harness>(harness: &Case<H>) {
+async fn id_and_properties_arrive<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let sent = Message::new("{}")
         .with_id("order-7")
@@ -94,7 +123,7 @@ pub(super) async fn id_and_properties_arrive<H: Harness>(harness: &Case<H>) {
     assert_eq!(message.conversation_id(), "request-3");
 }
 
-pub(super) async fn the_capabilities_are_as_declared<H: Harness>(harness: &Case<H>) {
+async fn the_capabilities_are_as_declared<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let (actual, mut declared) = (source.capabilities(), harness.capabilities());
     // Harnesses that are older than this field cannot declare it.
@@ -107,13 +136,13 @@ pub(super) async fn the_capabilities_are_as_declared<H: Harness>(harness: &Case<
     assert_eq!(source.health(), Health::Ready);
 }
 
-pub(super) async fn an_empty_queue_delivers_nothing<H: Harness>(harness: &Case<H>) {
+async fn an_empty_queue_delivers_nothing<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     expect_nothing(harness, &source).await;
     expect_empty(harness, &source).await;
 }
 
-pub(super) async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &Case<H>) {
+async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     // Publishing a received message again resets its counts.
     send(harness, Message::new("").with_id("a").with_attempt(5).with_unsettled_deliveries(3)).await;
@@ -127,7 +156,7 @@ pub(super) async fn a_new_message_is_the_first_attempt<H: Harness>(harness: &Cas
     );
 }
 
-pub(super) async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &Case<H>) {
+async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
     let waiting = tokio::spawn({
         let source = Arc::clone(&source);
@@ -140,7 +169,7 @@ pub(super) async fn a_waiting_receive_gets_a_later_message<H: Harness>(harness: 
     assert_eq!(waiting.await.expect("receive").id(), "a");
 }
 
-pub(super) async fn messages_arrive_in_order<H: Harness>(harness: &Case<H>) {
+async fn messages_arrive_in_order<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let ids = ids("m", 50);
     publish(harness, &ids).await;
@@ -149,12 +178,13 @@ pub(super) async fn messages_arrive_in_order<H: Harness>(harness: &Case<H>) {
     }
 }
 
-pub(super) async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness: &Case<H>) {
+async fn batches_have_their_size_and_the_order_of_the_queue<H: Harness>(harness: &Case<H>) {
     let (source, sent) = (open(harness).await, ids("m", 20));
     publish(harness, &sent).await;
     let mut received = Vec::new();
     while received.len() < sent.len() {
-        let batch = soon("receiving a batch", source.receive_batch(7)).await.expect("receive a batch");
+        let batch =
+            with_timeout("receiving a batch", source.receive_batch(7)).await.expect("receive a batch");
         assert!((1..=7).contains(&batch.len()), "a batch has {} messages, expected 1 to 7", batch.len());
         for delivery in batch {
             received.push(delivery.message.id().to_owned());
@@ -164,7 +194,7 @@ pub(super) async fn batches_have_their_size_and_the_order_of_the_queue<H: Harnes
     assert_eq!(received, sent);
 }
 
-pub(super) async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &Case<H>) {
+async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
@@ -176,7 +206,7 @@ pub(super) async fn a_message_in_flight_is_not_delivered_again<H: Harness>(harne
     ack(&source, delivery).await;
 }
 
-pub(super) async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &Case<H>) {
+async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     let delivery = next(&source, "a").await;
@@ -194,15 +224,15 @@ pub(super) async fn a_message_that_is_not_in_use_stays_in_flight<H: Harness>(har
     expect_empty(harness, &open(harness).await).await;
 }
 
-pub(super) async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &Case<H>) {
+async fn receivers_of_one_source_share_the_messages<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     share(harness, vec![source; 8]).await;
 }
 
-pub(super) async fn two_sources_share_the_messages<H: Harness>(harness: &Case<H>) {
+async fn two_sources_share_the_messages<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
     if harness.capabilities().partitioned {
-        take_turns(harness, &source, &other).await;
+        expect_partition_handover(harness, &source, &other).await;
     } else {
         share(harness, vec![source, other]).await;
     }
@@ -234,7 +264,7 @@ async fn share<H: Harness>(harness: &Case<H>, sources: Vec<Source>) {
         tokio::select! {
             biased;
             Some(Err(error)) = receivers.join_next() => panic!("a receiver failed: {error}"),
-            id = soon("sharing 200 messages", arrived.recv()) => seen.extend(id),
+            id = with_timeout("sharing 200 messages", arrived.recv()) => seen.extend(id),
         }
     }
     seen.sort();
@@ -242,7 +272,7 @@ async fn share<H: Harness>(harness: &Case<H>, sources: Vec<Source>) {
     receivers.shutdown().await;
 }
 
-pub(super) async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &Case<H>) {
+async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &Case<H>) {
     let slow = open(harness).await;
     // Only the receivers of one source can share a partition.
     let fast = if harness.capabilities().partitioned { Arc::clone(&slow) } else { open(harness).await };
@@ -253,7 +283,8 @@ pub(super) async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(ha
     let held = receive(&slow).await;
     cross_off(&mut missing, &held);
     while missing.len() > 25 {
-        let delivery = soon("receiving beside a slow consumer", fast.receive()).await.expect("receive");
+        let delivery =
+            with_timeout("receiving beside a slow consumer", fast.receive()).await.expect("receive");
         cross_off(&mut missing, &delivery);
         ack(&fast, delivery).await;
     }
@@ -261,7 +292,7 @@ pub(super) async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(ha
     expect_all(&fast, &missing).await;
 }
 
-pub(super) async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &Case<H>) {
+async fn dropping_a_receive_loses_no_message<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let lease = Lease::from_now(harness, &source);
     let mut missing = Vec::new();
@@ -291,21 +322,21 @@ async fn poll_and_drop<F: Future + Unpin>(mut future: F, polls: usize) -> Option
     None
 }
 
-pub(super) async fn an_acked_message_never_returns<H: Harness>(harness: &Case<H>) {
+async fn an_acked_message_never_returns<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     ack(&source, next(&source, "a").await).await;
     expect_gone(harness, &source).await;
 }
 
-pub(super) async fn closing_after_an_ack_does_not_undo_it<H: Harness>(harness: &Case<H>) {
+async fn closing_after_an_ack_does_not_undo_it<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a"]).await;
     drop(source.ack(next(&source, "a").await.receipt));
     expect_gone(harness, &source).await;
 }
 
-pub(super) async fn settling_one_message_leaves_the_others<H: Harness>(harness: &Case<H>) {
+async fn settling_one_message_leaves_the_others<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let lease = Lease::from_now(harness, &source);
     publish(harness, ["a", "b", "c"]).await;
@@ -321,7 +352,7 @@ pub(super) async fn settling_one_message_leaves_the_others<H: Harness>(harness: 
     expect_empty(harness, &other).await;
 }
 
-pub(super) async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &Case<H>) {
+async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let lease = Lease::from_now(harness, &source);
     publish(harness, ["a", "b"]).await;
@@ -334,7 +365,7 @@ pub(super) async fn a_dropped_settlement_is_carried_out<H: Harness>(harness: &Ca
     expect_empty(harness, &open(harness).await).await;
 }
 
-pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &Case<H>) {
+async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &Case<H>) {
     let (source, other) = open_two(harness).await;
     let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
@@ -361,7 +392,7 @@ pub(super) async fn a_receipt_of_another_source_is_stale<H: Harness>(harness: &C
     ack(&other, lease.next(&other, "a").await).await;
 }
 
-pub(super) async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &Case<H>) {
+async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
@@ -370,7 +401,7 @@ pub(super) async fn a_requeued_message_returns_as_the_same_attempt<H: Harness>(h
     expect_first_attempt(harness, &delivery);
 }
 
-pub(super) async fn settlements_of_all_kinds_at_once_keep_their_effects<H: Harness>(harness: &Case<H>) {
+async fn settlements_of_all_kinds_at_once_keep_their_effects<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["acked", "acked again", "dead", "requeued", "retried", "postponed"]).await;
     let acked = next(&source, "acked").await;
@@ -390,7 +421,7 @@ pub(super) async fn settlements_of_all_kinds_at_once_keep_their_effects<H: Harne
 
     let acks = source.ack_batch(vec![acked.receipt, second.receipt]);
     let nacks = join_all(nacks.into_iter().map(|(receipt, nack)| source.nack(receipt, nack)));
-    let (acks, nacks) = soon("settling", join(acks, nacks)).await;
+    let (acks, nacks) = with_timeout("settling", join(acks, nacks)).await;
     assert_eq!(acks.len(), 2, "`ack_batch` must return a result for each receipt");
     acks.into_iter().chain(nacks).for_each(|result| result.expect("settle"));
     expect_all(&source, &["requeued", "retried", "postponed"].map(String::from)).await;
@@ -406,7 +437,7 @@ fn expect_first_attempt<H: Harness>(harness: &Case<H>, delivery: &Delivery) {
     }
 }
 
-pub(super) async fn a_retry_is_the_next_attempt<H: Harness>(harness: &Case<H>) {
+async fn a_retry_is_the_next_attempt<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let mut lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
@@ -419,7 +450,7 @@ pub(super) async fn a_retry_is_the_next_attempt<H: Harness>(harness: &Case<H>) {
     }
 }
 
-pub(super) async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &Case<H>) {
+async fn a_delayed_retry_returns_after_its_delay<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let mut lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
@@ -446,7 +477,7 @@ async fn next_at<H: Harness>(harness: &Case<H>, source: &Source, lease: Lease<'_
     delivery
 }
 
-pub(super) async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &Case<H>) {
+async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harness: &Case<H>) {
     let (source, unit) = (open(harness).await, harness.delay_unit());
     publish(harness, ["long", "short", "other"]).await;
     let (long, short) = (next(&source, "long").await, next(&source, "short").await);
@@ -459,7 +490,7 @@ pub(super) async fn a_long_delay_does_not_hold_up_a_short_one<H: Harness>(harnes
     expect_nothing(harness, &source).await;
 }
 
-pub(super) async fn a_delay_outlives_its_source<H: Harness>(harness: &Case<H>) {
+async fn a_delay_outlives_its_source<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let lease = Lease::from_now(harness, &source);
     publish(harness, ["a"]).await;
@@ -471,15 +502,13 @@ pub(super) async fn a_delay_outlives_its_source<H: Harness>(harness: &Case<H>) {
     assert_eq!(next_at(harness, &source, lease, due).await.message.attempt(), 2);
 }
 
-pub(super) async fn a_retried_message_is_unchanged<H: Harness>(harness: &Case<H>) {
+async fn a_retried_message_is_unchanged<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     send(harness, sample()).await;
     expect_sample(&retry(harness, &source, next(&source, "a").await).await);
 }
 
-pub(super) async fn a_postponed_message_returns_after_its_delay_as_the_same_attempt<H: Harness>(
-    harness: &Case<H>,
-) {
+async fn a_postponed_message_returns_after_its_delay_as_the_same_attempt<H: Harness>(harness: &Case<H>) {
     let mut source = open(harness).await;
     let mut lease = Lease::from_now(harness, &source);
     send(harness, sample()).await;
@@ -532,7 +561,7 @@ fn expect_sample(message: &Message) {
     assert_eq!(message.conversation_id(), sent.conversation_id());
 }
 
-pub(super) async fn a_dead_letter_never_returns<H: Harness>(harness: &Case<H>) {
+async fn a_dead_letter_never_returns<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
     nack(&source, next(&source, "a").await, Nack::dead_letter("test")).await;
@@ -540,7 +569,7 @@ pub(super) async fn a_dead_letter_never_returns<H: Harness>(harness: &Case<H>) {
     expect_gone(harness, &source).await;
 }
 
-pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &Case<H>) {
+async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     send(harness, sample()).await;
     nack(&source, next(&source, "a").await, Nack::retry("first")).await;
@@ -556,9 +585,7 @@ pub(super) async fn a_dead_letter_has_its_message_and_its_cause<H: Harness>(harn
     }
 }
 
-const NO_LEASES: &str = "the broker does not use leases";
-
-pub(super) async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &Case<H>) {
+async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &Case<H>) {
     let Some(lease) = harness.capabilities().lease else { return harness.skips.all(NO_LEASES) };
     let source = open(harness).await;
     publish(harness, ["a"]).await;
@@ -570,7 +597,7 @@ pub(super) async fn a_message_returns_when_its_lease_ends<H: Harness>(harness: &
     expect_first_attempt(harness, &delivery);
 }
 
-pub(super) async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &Case<H>) {
+async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &Case<H>) {
     if harness.capabilities().lease.is_none() {
         harness.skips.part(NO_LEASES);
     }
@@ -579,14 +606,14 @@ pub(super) async fn extending_a_lease_keeps_the_message<H: Harness>(harness: &Ca
     let delivery = next(&source, "a").await;
     for _ in 0..4 {
         harness.pass(harness.capabilities().lease.map_or(harness.delay_unit(), |lease| lease / 2)).await;
-        soon("an extension", source.extend(&delivery.receipt)).await.expect("extend");
+        with_timeout("an extension", source.extend(&delivery.receipt)).await.expect("extend");
     }
     expect_empty(harness, &source).await;
     ack(&source, delivery).await;
 }
 
 /// The source knows from its clock that the lease is over. In the cases of [`super::stale`], only the driver knows.
-pub(super) async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harness: &Case<H>) {
+async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Harness>(harness: &Case<H>) {
     if harness.capabilities().lease.is_none() {
         return harness.skips.all(NO_LEASES);
     }
@@ -600,7 +627,7 @@ pub(super) async fn a_delivery_is_stale_after_its_lease_and_arrives_again<H: Har
     expect_all(&source, &["a".into(), "b".into()]).await;
 }
 
-pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &Case<H>) {
+async fn a_lost_connection_loses_no_message<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     let ids = ids("m", 20);
     publish(harness, &ids).await;
@@ -617,7 +644,7 @@ pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &Cas
         let delivery = receive_again(harness, &source).await;
         received += 1;
         missing.retain(|id| id != delivery.message.id());
-        match soon("an ack", source.ack(delivery.receipt)).await {
+        match with_timeout("an ack", source.ack(delivery.receipt)).await {
             Ok(()) => acked += 1,
             // The message may have been prefetched before the cut.
             Err(error) => expect_lost(&error),
@@ -627,7 +654,7 @@ pub(super) async fn a_lost_connection_loses_no_message<H: Harness>(harness: &Cas
     assert!(acked > 0, "no ack succeeded after the connection was lost");
 }
 
-pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &Case<H>) {
+async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &Case<H>) {
     if harness.capabilities().lease.is_some() {
         return harness.skips.all("a delivery with a lease can outlive its connection");
     }
@@ -643,16 +670,14 @@ pub(super) async fn a_stale_ack_deletes_nothing<H: Harness>(harness: &Case<H>) {
             "`set_in_use(true)` returned true for a message from a lost partition"
         );
     }
-    let settled = soon("an ack", source.ack(delivery.receipt)).await;
+    let settled = with_timeout("an ack", source.ack(delivery.receipt)).await;
     expect_lost(&settled.expect_err("an ack over a lost connection must fail"));
     hand_over(&source).await;
     arrives(&open(harness).await, "a").await;
 }
 
-const NOT_COUNTED: &str = "the broker does not count unsettled deliveries";
-
 /// By default, RabbitMQ deletes a message after 20 unsettled deliveries, so its queues need a higher limit.
-pub(super) async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harness: &Case<H>) {
+async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harness>(harness: &Case<H>) {
     if !harness.counts_unsettled() {
         harness.skips.part(NOT_COUNTED);
     }
@@ -680,7 +705,7 @@ pub(super) async fn unsettled_deliveries_are_counted_and_lose_no_message<H: Harn
     }
 }
 
-pub(super) async fn release_returns_prefetched_messages<H: Harness>(harness: &Case<H>) {
+async fn release_returns_prefetched_messages<H: Harness>(harness: &Case<H>) {
     // Only the release can return the messages of an ordered source. Others also return after a while.
     for ordered in [false, true] {
         let (source, other) = open_two(harness).await;
@@ -703,7 +728,7 @@ pub(super) async fn release_returns_prefetched_messages<H: Harness>(harness: &Ca
     }
 }
 
-pub(super) async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &Case<H>) {
+async fn a_release_leaves_received_messages_alone<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     publish(harness, ["a", "b"]).await;
     let delivery = next(&source, "a").await;
@@ -713,7 +738,7 @@ pub(super) async fn a_release_leaves_received_messages_alone<H: Harness>(harness
     expect_empty(harness, &source).await;
 }
 
-pub(super) async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
+async fn releasing_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     for id in ids("m", 10) {
         let lease = Lease::from_now(harness, &source);
@@ -749,11 +774,11 @@ async fn expect_returned<H: Harness>(harness: &Case<H>, lease: Lease<'_>, id: &s
     close(&other).await;
 }
 
-pub(super) async fn closing_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
+async fn closing_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
     end_during_a_fetch(harness, async |source| close(&source).await).await;
 }
 
-pub(super) async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
+async fn dropping_a_source_during_a_fetch_returns_its_message<H: Harness>(harness: &Case<H>) {
     end_during_a_fetch(harness, async |source| drop(source)).await;
 }
 
@@ -786,7 +811,7 @@ async fn end_during_a_fetch<H: Harness>(harness: &Case<H>, end: impl AsyncFn(Sou
     }
 }
 
-pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &Case<H>) {
+async fn a_closed_source_refuses_everything<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     if !has_close(harness, &source).await {
         return harness.skips.all(NO_CLOSE);
@@ -800,10 +825,11 @@ pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &Cas
     });
     tokio::task::yield_now().await;
     close(&source).await;
-    let waited = soon("a receive on a closed source", waiting).await.expect("join");
+    let waited = with_timeout("a receive on a closed source", waiting).await.expect("join");
     assert_eq!(waited.expect_err("the source is closed").kind(), ErrorKind::Closed);
-    let error =
-        soon("a receive on a closed source", source.receive()).await.expect_err("the source is closed");
+    let error = with_timeout("a receive on a closed source", source.receive())
+        .await
+        .expect_err("the source is closed");
     assert_eq!((error.kind(), error.is_transient()), (ErrorKind::Closed, false));
     if has_extend(&source) {
         expect_stale("an extension", source.extend(&a.receipt)).await;
@@ -814,7 +840,7 @@ pub(super) async fn a_closed_source_refuses_everything<H: Harness>(harness: &Cas
     lease.expect_all(&open(harness).await, &["a".into(), "b".into()]).await;
 }
 
-pub(super) async fn a_source_can_be_closed_several_times<H: Harness>(harness: &Case<H>) {
+async fn a_source_can_be_closed_several_times<H: Harness>(harness: &Case<H>) {
     let source = open(harness).await;
     if !has_close(harness, &source).await {
         return harness.skips.all(NO_CLOSE);

@@ -1,9 +1,10 @@
 //! The cases for keyed queues, each with its limit and the rule that explains its failure.
 
-use super::{KeyedHarness, Case, Skips};
-use super::steps::{NO_CUTS, Source, ack, cross_off, expect_id, expect_nothing, ids, nack, next, only_dead_letter, open, publish, receive, receive_again, send, soon};
-use super::rules::{explained, finish};
-use super::stale::take_back;
+use super::steps::{
+    NO_CUTS, Source, ack, cross_off, expect_id, expect_nothing, explained, finish, force_redelivery, ids,
+    nack, next, only_dead_letter, open, publish, receive, receive_again, send, with_timeout,
+};
+use super::{Case, KeyedHarness, Skips};
 use crate::error::ErrorKind;
 use crate::message::Message;
 use crate::source::{Delivery, Nack, key_facts};
@@ -59,7 +60,7 @@ crate::__keyed_conformance_cases!(__keyed_conformance_run);
 /// Returns `None` if the case is skipped, because the broker has only the limit 1.
 async fn set_up<H: KeyedHarness>(case: &'static str, max_per_key: usize) -> Option<Case<H>> {
     let skips = Skips::default();
-    match soon("setting up", H::set_up_keyed(case, max_per_key)).await {
+    match with_timeout("setting up", H::set_up_keyed(case, max_per_key)).await {
         Err(error) if error.kind() == ErrorKind::Unsupported && max_per_key > 1 => {
             skips.all("the broker has no limit above 1");
             skips.report::<H>(case);
@@ -159,7 +160,7 @@ async fn an_unsettled_message_returns_before_the_later_ones_of_its_key<H: KeyedH
     let source = open(harness).await;
     let ids = publish_keyed(harness, "a", 2).await;
     let _lost = next(&source, &ids[0]).await;
-    if !take_back(harness).await {
+    if !force_redelivery(harness).await {
         let Some(lease) = harness.capabilities().lease else { return harness.skips.all(NO_CUTS) };
         harness.pass(lease + harness.delay_unit()).await;
     }

@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Case, Skips};
 use super::steps::{Source, ack, cross_off, expect_id, receive};
+use super::{Case, Skips};
 use crate::clock::{LONGEST_WAIT, after, within};
 use crate::source::Delivery;
-
 
 /// The time in which no lease can end. Its methods receive messages that must arrive within that time.
 #[derive(Clone, Copy)]

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{Harness, Case};
-use super::steps::{NO_CUTS, try_cut, Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish, receive_again};
+use super::steps::{
+    NO_CUTS, Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish,
+    receive_again, try_cut,
+};
+use super::{Case, Harness};
 use crate::source::{Delivery, Nack};
-
 
 /// Opens two sources for an empty queue. If the queue has a partition, the first source owns it.
 pub(super) async fn open_two<H: Harness>(harness: &Case<H>) -> (Source, Source) {
@@ -60,7 +62,7 @@ pub(super) async fn take_over<H: Harness>(harness: &Case<H>, owner: &Source) -> 
 }
 
 /// Checks that only the owner receives messages, and that the next owner gets exactly the unsettled ones, in order.
-pub(super) async fn take_turns<H: Harness>(harness: &Case<H>, owner: &Source, other: &Source) {
+pub(super) async fn expect_partition_handover<H: Harness>(harness: &Case<H>, owner: &Source, other: &Source) {
     let ids = ids("m", 100);
     publish(harness, &ids).await;
     expect_nothing(harness, other).await;

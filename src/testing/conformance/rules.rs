@@ -1,15 +1,5 @@
 //! Lists the cases, each with the rule that explains its failure, and runs them.
 
-use std::panic::AssertUnwindSafe;
-
-use futures::FutureExt;
-
-use super::{Case, Skips, Harness, cases};
-use super::steps::soon;
-use crate::error::panic_text;
-
-
-
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_cases {
@@ -133,39 +123,4 @@ macro_rules! __conformance_cases {
                 "Every call of `close` must succeed, and unsettled messages must be requeued only once.",
         }
     };
-}
-
-#[doc(hidden)]
-#[macro_export]
-macro_rules! __conformance_run {
-    ($($case:ident: $rule:literal,)+) => {
-        /// Runs one case. Panics if the source breaks the rule, or if a step of the harness fails.
-        pub async fn run<H: Harness>(case: &'static str) {
-            let harness = soon("setting up", H::set_up(case)).await.expect("set up");
-            let harness = Case { harness, skips: Skips::default() };
-            let checks = async {
-                match case {
-                    $(stringify!($case) => explained($rule, Box::pin(cases::$case(&harness))).await,)+
-                    _ => panic!("there is no case {case}"),
-                }
-            };
-            Box::pin(checks).await;
-            finish(case, harness).await;
-        }
-    };
-}
-
-crate::__conformance_cases!(__conformance_run);
-
-/// Reports the skips of a case that has passed, and deletes its queue.
-pub(super) async fn finish<H: Harness>(case: &str, Case { harness, skips }: Case<H>) {
-    skips.report::<H>(case);
-    soon("tearing down", harness.tear_down()).await.expect("tear down");
-}
-
-/// Adds the rule to the panic of a case.
-pub(super) async fn explained(rule: &str, checks: impl Future<Output = ()>) {
-    if let Err(panic) = AssertUnwindSafe(checks).catch_unwind().await {
-        panic!("The rule: {rule}\nThe finding: {}", panic_text(panic));
-    }
 }

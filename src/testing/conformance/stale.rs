@@ -7,14 +7,15 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use super::{Harness, Case};
-use super::steps::{NO_CUTS, has_extend, try_cut, Source, cross_off, expect_all, expect_empty, expect_lost, expect_stale, ids, nack, next, only_dead_letter, open, publish, receive_again, release, soon};
 use super::lease::Lease;
 use super::partitions::take_over;
-use crate::error::{ErrorKind, Result};
+use super::steps::{
+    NO_CUTS, Source, cross_off, expect_all, expect_empty, expect_lost, expect_stale, force_redelivery,
+    has_extend, ids, nack, next, only_dead_letter, open, publish, receive_again, release, with_timeout,
+};
+use super::{Case, Harness};
+use crate::error::Result;
 use crate::source::{Nack, Receipt};
-
-
 
 type Act = fn(&Source, Receipt) -> BoxFuture<'static, Result<()>>;
 
@@ -51,7 +52,7 @@ async fn settle_late<H: Harness>(harness: &Case<H>, successor: Successor) {
     }
     let can_extend = has_extend(&source);
     release(&source).await;
-    if !take_back(harness).await {
+    if !force_redelivery(harness).await {
         return harness.skips.all(if harness.capabilities().lease.is_some() {
             "the harness does not implement `end_leases`"
         } else {
@@ -83,24 +84,12 @@ async fn settle_late<H: Harness>(harness: &Case<H>, successor: Successor) {
     expect_no_copies(harness, &successor).await;
 }
 
-/// Lets the broker return all messages in flight to the queue. Returns false if the harness cannot do that.
-pub(super) async fn take_back<H: Harness>(harness: &Case<H>) -> bool {
-    if harness.capabilities().lease.is_none() {
-        return try_cut(harness).await;
-    }
-    match soon("ending the leases", harness.end_leases()).await {
-        Ok(()) => true,
-        Err(error) if error.kind() == ErrorKind::Unsupported => false,
-        Err(error) => panic!("cannot end the leases: {error}"),
-    }
-}
-
 async fn expect_refused(source: &Source, receipt: Receipt, (what, act): (&str, Act)) {
     if source.capabilities().lease.is_some() {
         return expect_stale(what, act(source, receipt)).await;
     }
     // The source may notice the lost connection only now.
-    match soon(what, act(source, receipt)).await {
+    match with_timeout(what, act(source, receipt)).await {
         Ok(()) => panic!("{what} of a stale delivery succeeded"),
         Err(error) => expect_lost(&error),
     }

@@ -1,27 +1,35 @@
 //! The steps that the cases share. Each has a time limit, and panics if it fails.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Harness, Case};
-use crate::clock::{SystemClock, within};
-use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
-use crate::source::{Delivery, MessageSource, Nack, adapt, Health, engine_state};
+use futures::FutureExt;
 
+use super::{Case, Harness};
+use crate::clock::{SystemClock, within};
+use crate::error::{Error, ErrorKind, Result, panic_text};
+use crate::message::Message;
+use crate::source::{Delivery, Health, MessageSource, Nack, adapt, engine_state};
+
+/// The time limit for one step. It is long, because only tests that fail wait for it.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) const NO_CLOSE: &str = "the source does not report `Health::Closed` after `close`";
+
+pub(super) const NO_CUTS: &str = "the harness does not implement `cut_connections`";
 
 pub(super) type Source = Arc<dyn MessageSource>;
 
-/// The time limit for one step. It is long, because only tests that fail wait for it.
-const LIMIT: Duration = Duration::from_secs(60);
-
-pub(super) async fn soon<R>(what: &str, work: impl Future<Output = R>) -> R {
-    within(&SystemClock, LIMIT, work).await.unwrap_or_else(|| panic!("{what} timed out after {LIMIT:?}"))
+pub(super) async fn with_timeout<R>(what: &str, work: impl Future<Output = R>) -> R {
+    within(&SystemClock, STEP_TIMEOUT, work)
+        .await
+        .unwrap_or_else(|| panic!("{what} timed out after {STEP_TIMEOUT:?}"))
 }
 
 /// Opens a source as a consumer or a stream sees it.
 pub(super) async fn open<H: Harness>(harness: &Case<H>) -> Source {
-    let source = soon("opening a source", harness.source()).await.expect("open a source");
+    let source = with_timeout("opening a source", harness.source()).await.expect("open a source");
     adapt(source)
 }
 
@@ -34,11 +42,11 @@ pub(super) async fn publish<H: Harness>(harness: &Case<H>, ids: impl IntoIterato
 }
 
 pub(super) async fn send<H: Harness>(harness: &Case<H>, message: Message) {
-    soon("publishing", harness.publish(message)).await.expect("publish");
+    with_timeout("publishing", harness.publish(message)).await.expect("publish");
 }
 
 pub(super) async fn receive(source: &Source) -> Delivery {
-    soon("receiving", source.receive()).await.expect("receive a message")
+    with_timeout("receiving", source.receive()).await.expect("receive a message")
 }
 
 /// Receives the message with this id.
@@ -57,19 +65,19 @@ pub(super) async fn arrives(source: &Source, id: &str) {
 }
 
 pub(super) async fn ack(source: &Source, delivery: Delivery) {
-    soon("an ack", source.ack(delivery.receipt)).await.expect("ack");
+    with_timeout("an ack", source.ack(delivery.receipt)).await.expect("ack");
 }
 
 pub(super) async fn nack(source: &Source, delivery: Delivery, nack: Nack) {
-    soon("a nack", source.nack(delivery.receipt, nack)).await.expect("nack");
+    with_timeout("a nack", source.nack(delivery.receipt, nack)).await.expect("nack");
 }
 
 pub(super) async fn release(source: &Source) {
-    soon("releasing", source.release()).await.expect("release");
+    with_timeout("releasing", source.release()).await.expect("release");
 }
 
 pub(super) async fn close(source: &Source) {
-    soon("closing", source.close()).await.expect("close");
+    with_timeout("closing", source.close()).await.expect("close");
 }
 
 /// Checks that no message arrives for a while.
@@ -89,7 +97,9 @@ pub(super) async fn pass_lease<H: Harness>(harness: &Case<H>) {
 }
 
 pub(super) async fn expect_stale(what: &str, settled: impl Future<Output = Result<()>>) {
-    let Err(error) = soon(what, settled).await else { panic!("{what} of a stale delivery succeeded") };
+    let Err(error) = with_timeout(what, settled).await else {
+        panic!("{what} of a stale delivery succeeded")
+    };
     assert_eq!(error.kind(), ErrorKind::Stale, "{error}");
 }
 
@@ -122,7 +132,8 @@ pub(super) async fn expect_gone<H: Harness>(harness: &Case<H>, source: &Source) 
 pub(super) async fn expect_all(source: &Source, ids: &[String]) {
     let mut missing = ids.to_vec();
     while !missing.is_empty() {
-        let delivery = soon(&format!("receiving {missing:?}"), source.receive()).await.expect("receive");
+        let delivery =
+            with_timeout(&format!("receiving {missing:?}"), source.receive()).await.expect("receive");
         cross_off(&mut missing, &delivery);
         ack(source, delivery).await;
     }
@@ -138,7 +149,7 @@ pub(super) fn cross_off(missing: &mut Vec<String>, delivery: &Delivery) {
 pub(super) async fn receive_again<H: Harness>(harness: &Case<H>, source: &Source) -> Delivery {
     let mut errors = 0;
     loop {
-        match soon("receiving", source.receive()).await {
+        match with_timeout("receiving", source.receive()).await {
             Ok(delivery) => return delivery,
             Err(error) => assert!(error.is_transient() && errors < 100, "a message did not arrive: {error}"),
         }
@@ -153,15 +164,11 @@ pub(super) fn expect_lost(error: &Error) {
 }
 
 pub(super) async fn only_dead_letter<H: Harness>(harness: &Case<H>) -> Message {
-    let mut letters = soon("listing dead letters", harness.dead_letters()).await.expect("list dead letters");
+    let mut letters =
+        with_timeout("listing dead letters", harness.dead_letters()).await.expect("list dead letters");
     assert!(letters.len() == 1, "there are {} dead letters, expected 1", letters.len());
     letters.remove(0)
 }
-
-// JOINED: Finds out what a source and its harness implement, so that a case tests only that.
-
-pub(super) const NO_CLOSE: &str = "the source does not report `Health::Closed` after `close`";
-pub(super) const NO_CUTS: &str = "the harness does not implement `cut_connections`";
 
 pub(super) fn has_engine(source: &Source) -> bool {
     engine_state(&**source).is_some()
@@ -172,8 +179,8 @@ pub(super) async fn has_close<H: Harness>(harness: &Case<H>, source: &Source) ->
     if has_engine(source) {
         return true;
     }
-    let other = soon("opening a source", harness.source()).await.expect("open a source");
-    soon("closing", other.close()).await.expect("close");
+    let other = with_timeout("opening a source", harness.source()).await.expect("open a source");
+    with_timeout("closing", other.close()).await.expect("close");
     other.health() == Health::Closed
 }
 
@@ -184,12 +191,34 @@ pub(super) fn has_extend(source: &Source) -> bool {
 
 /// Cuts the connections. Returns false if the harness cannot do that.
 pub(super) async fn try_cut<H: Harness>(harness: &Case<H>) -> bool {
-    match soon("cutting the connections", harness.cut_connections()).await {
+    match with_timeout("cutting the connections", harness.cut_connections()).await {
         Ok(()) => true,
         Err(error) if error.kind() == ErrorKind::Unsupported => false,
         Err(error) => panic!("cannot cut the connections: {error}"),
     }
 }
 
+/// Lets the broker return all messages in flight to the queue. Returns false if the harness cannot do that.
+pub(super) async fn force_redelivery<H: Harness>(harness: &Case<H>) -> bool {
+    if harness.capabilities().lease.is_none() {
+        return try_cut(harness).await;
+    }
+    match with_timeout("ending the leases", harness.end_leases()).await {
+        Ok(()) => true,
+        Err(error) if error.kind() == ErrorKind::Unsupported => false,
+        Err(error) => panic!("cannot end the leases: {error}"),
+    }
+}
 
+/// Reports the skips of a case that has passed, and deletes its queue.
+pub(super) async fn finish<H: Harness>(case: &str, Case { harness, skips }: Case<H>) {
+    skips.report::<H>(case);
+    with_timeout("tearing down", harness.tear_down()).await.expect("tear down");
+}
 
+/// Adds the rule to the panic of a case.
+pub(super) async fn explained(rule: &str, checks: impl Future<Output = ()>) {
+    if let Err(panic) = AssertUnwindSafe(checks).catch_unwind().await {
+        panic!("The rule: {rule}\nThe finding: {}", panic_text(panic));
+    }
+}

@@ -2,19 +2,108 @@
 
 use std::env::{self, VarError};
 use std::sync::Arc;
-use std::{thread, fmt};
+use std::{fmt, thread};
 
-use super::{Options, REPLAY_VARIABLE, SEEDS_VARIABLE};
 use super::panics::QuietHook;
-use super::plan::{Plan, Fault, Site};
-use super::run::{Outcome, Subject, run};
-use super::trace::{Trace, Seen};
-use super::world::World;
+use super::plan::{Fault, Plan, Site};
 use super::random::Random;
+use super::run::{Fixture, Outcome, run};
+use super::trace::{Trace, TracedMessage};
+use super::world::World;
+use super::{Options, REPLAY_VARIABLE, SEEDS_VARIABLE};
 
+/// The number of other messages that each one meets. Otherwise, the runs would grow with the square of the messages.
+const PARTNERS: usize = 4;
+
+/// The numbers of a crash test that has passed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The number of runs, each with fresh state.
+    pub runs: u64,
+    /// The number of [points](super::point) and other waits in the run without faults. The service has crashed at each.
+    pub points: u64,
+    /// The number of faults in all runs, with the crashes.
+    pub faults: u64,
+    /// The number of crashes in all runs.
+    pub crashes: u64,
+    /// The number of dead-lettered messages in all runs.
+    pub dead_letters: u64,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { runs, points, faults, crashes, dead_letters } = self;
+        write!(
+            f,
+            "runs: {runs}, points: {points}, faults: {faults}, crashes: {crashes}, dead letters: {dead_letters}"
+        )
+    }
+}
+
+/// A run that has failed, with the fewest faults that make it fail.
+///
+/// `Display` and `Debug` both print the faults, the cause, and the command that repeats the run.
+#[derive(Clone)]
+pub struct FailedRun {
+    faults: Vec<String>,
+    cause: String,
+    seed: u64,
+    replay: String,
+    /// The name of the test, if its thread has one.
+    test: Option<String>,
+}
+
+impl FailedRun {
+    /// Returns one sentence for each fault, in the order in which they happened.
+    pub fn faults(&self) -> &[String] {
+        &self.faults
+    }
+
+    /// Returns the text of the assertion that has failed, or another reason, such as a dead letter.
+    pub fn cause(&self) -> &str {
+        &self.cause
+    }
+
+    /// Returns the seed of the run. With 0, concurrent calls take turns.
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// Returns the text for [`CrashTest::replay`](super::CrashTest::replay).
+    pub fn replay(&self) -> &str {
+        &self.replay
+    }
+}
+
+impl fmt::Display for FailedRun {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { faults, cause, seed, replay, test } = self;
+        match faults.len() {
+            0 if *seed == 0 => writeln!(f, "The crash test has failed without any fault.")?,
+            0 => writeln!(
+                f,
+                "The crash test has failed without any fault, when concurrent calls ran in the order of seed {seed}."
+            )?,
+            1 => writeln!(f, "The crash test has failed with 1 fault (seed {seed}):")?,
+            count => writeln!(f, "The crash test has failed with {count} faults (seed {seed}):")?,
+        }
+        faults.iter().zip(1..).try_for_each(|(fault, number)| writeln!(f, "  {number}. {fault}"))?;
+        write!(f, "\n{cause}\n\nRepeat this run: {REPLAY_VARIABLE}={replay} cargo test")?;
+        test.iter().try_for_each(|test| write!(f, " {test} -- --exact"))
+    }
+}
+
+impl fmt::Debug for FailedRun {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for FailedRun {}
 
 struct Search<'a, 'b> {
-    subject: &'a Subject<'b>,
+    fixture: &'a Fixture<'b>,
     options: Arc<Options>,
     baseline: Arc<Trace>,
     report: Report,
@@ -22,7 +111,7 @@ struct Search<'a, 'b> {
 
 /// Runs the service without faults, then with each possible fault alone, and then with the faults of each seed.
 pub(super) async fn search(
-    subject: &Subject<'_>,
+    fixture: &Fixture<'_>,
     options: Options,
     has_until: bool,
 ) -> Result<Report, FailedRun> {
@@ -30,7 +119,7 @@ pub(super) async fn search(
         read_settings(&options, has_until).map_err(|cause| failure(&Plan::default(), Vec::new(), cause))?;
     let _hook = QuietHook::install();
     let mut search =
-        Search { subject, options: Arc::new(options), baseline: Arc::default(), report: Report::default() };
+        Search { fixture, options: Arc::new(options), baseline: Arc::default(), report: Report::default() };
     search.baseline = Arc::new(search.check(&Plan::default(), false).await?);
     search.report.points = search.baseline.points;
     if let Some(plan) = replay {
@@ -50,7 +139,7 @@ pub(super) async fn search(
 impl Search<'_, '_> {
     async fn check(&mut self, plan: &Plan, is_quiet: bool) -> Result<Trace, FailedRun> {
         let world = World::new(Arc::clone(&self.options), plan.clone(), Arc::clone(&self.baseline));
-        let Outcome { trace, result } = run(self.subject, world, is_quiet).await;
+        let Outcome { trace, result } = run(self.fixture, world, is_quiet).await;
         self.report.runs += 1;
         self.report.faults += trace.faults.len() as u64;
         self.report.crashes += trace.crashes;
@@ -104,42 +193,38 @@ fn variable(name: &str) -> Result<Option<String>, String> {
     }
 }
 
-// JOINED: Finds the faults that can happen to a service, from the trace of its run without faults.
-
-/// The number of other messages that each one meets. Otherwise, the runs would grow with the square of the messages.
-const PARTNERS: usize = 4;
-
 /// Returns one list for each kind of fault. Those that are easy to understand come first.
 pub(super) fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<Vec<Fault>> {
     // A service that fails by itself may need all of its attempts, and a time limit or a failed publish would cost one.
-    let may_time_out = trace.serial.is_empty() && trace.messages.iter().all(|seen| !seen.was_retried);
-    let is_unordered_input =
-        |message, seen: &Seen| message < trace.given && !seen.runs_alone && !trace.has_order(&seen.queue);
+    let may_time_out = trace.serial.is_empty() && trace.messages.iter().all(|traced| !traced.was_retried);
+    let is_unordered_input = |message, traced: &TracedMessage| {
+        message < trace.initial_count && !traced.runs_alone && !trace.has_order(&traced.queue)
+    };
     let kinds = [
         for_messages(trace, Fault::Duplicate, |_, _| true),
         for_messages(trace, Fault::LostAck, |_, _| true),
         trace.sites.iter().copied().map(Fault::Crash).collect(),
-        for_messages(trace, Fault::Concurrent, |_, seen| has_second_instance && !seen.runs_alone),
+        for_messages(trace, Fault::Concurrent, |_, traced| has_second_instance && !traced.runs_alone),
         at_waits(trace, Fault::LeaseEnd, |_| true),
-        for_messages(trace, Fault::Late, |message, seen| trace.may_be_late(message, &seen.queue)),
+        for_messages(trace, Fault::Late, |message, traced| trace.may_be_late(message, &traced.queue)),
         if has_second_instance { interruptions(trace, Fault::Meanwhile) } else { Vec::new() },
         if has_second_instance { pairs(trace) } else { Vec::new() },
-        for_messages(trace, Fault::AdjacentDuplicate, |_, seen| !seen.runs_alone),
+        for_messages(trace, Fault::AdjacentDuplicate, |_, traced| !traced.runs_alone),
         for_messages(trace, Fault::Early, is_unordered_input),
         for_messages(trace, Fault::DelayedDuplicate, |_, _| true),
-        for_messages(trace, Fault::Returned, |_, seen| !seen.was_retried),
-        at_waits(trace, Fault::Shutdown, |seen| trace.with_consumer.contains(&seen.queue)),
+        for_messages(trace, Fault::Returned, |_, traced| !traced.was_retried),
+        at_waits(trace, Fault::Shutdown, |traced| trace.with_consumer.contains(&traced.queue)),
         at_publishes(trace, Fault::RefusedPublish, &trace.before_publishes),
         at_publishes(trace, Fault::UnconfirmedPublish, &trace.after_publishes),
         at_waits(trace, Fault::Slow, |_| may_time_out),
-        at_waits(trace, Fault::CutOff, |seen| may_time_out && !trace.has_order(&seen.queue)),
+        at_waits(trace, Fault::CutOff, |traced| may_time_out && !trace.has_order(&traced.queue)),
         if has_second_instance && may_time_out { interruptions(trace, Fault::Overtaken) } else { Vec::new() },
     ];
     kinds.into_iter().filter(|faults| !faults.is_empty()).collect()
 }
 
-fn handled(trace: &Trace) -> impl Iterator<Item = (usize, &Seen)> {
-    trace.messages.iter().enumerate().filter(|(_, seen)| seen.calls > 0)
+fn handled(trace: &Trace) -> impl Iterator<Item = (usize, &TracedMessage)> {
+    trace.messages.iter().enumerate().filter(|(_, traced)| traced.calls > 0)
 }
 
 /// Returns the waits in calls, each with the message of its call.
@@ -153,15 +238,15 @@ fn waits(trace: &Trace) -> impl Iterator<Item = (Site, usize)> {
 fn for_messages(
     trace: &Trace,
     fault: fn(usize) -> Fault,
-    applies: impl Fn(usize, &Seen) -> bool,
+    applies: impl Fn(usize, &TracedMessage) -> bool,
 ) -> Vec<Fault> {
     handled(trace)
-        .filter(|(message, seen)| applies(*message, seen))
+        .filter(|(message, traced)| applies(*message, traced))
         .map(|(message, _)| fault(message))
         .collect()
 }
 
-fn at_waits(trace: &Trace, fault: fn(Site) -> Fault, applies: impl Fn(&Seen) -> bool) -> Vec<Fault> {
+fn at_waits(trace: &Trace, fault: fn(Site) -> Fault, applies: impl Fn(&TracedMessage) -> bool) -> Vec<Fault> {
     waits(trace)
         .filter(|(_, message)| applies(&trace.messages[*message]))
         .map(|(site, _)| fault(site))
@@ -172,8 +257,8 @@ fn at_waits(trace: &Trace, fault: fn(Site) -> Fault, applies: impl Fn(&Seen) -> 
 fn at_publishes(trace: &Trace, fault: fn(Site) -> Fault, sites: &[Site]) -> Vec<Fault> {
     let allowed = sites.iter().copied().filter(|site| match *site {
         Site::Call { message, .. } => {
-            let seen = &trace.messages[message];
-            !seen.was_retried && !trace.serial.contains(&seen.queue)
+            let traced = &trace.messages[message];
+            !traced.was_retried && !trace.serial.contains(&traced.queue)
         }
         Site::Task(_) => true,
     });
@@ -182,7 +267,7 @@ fn at_publishes(trace: &Trace, fault: fn(Site) -> Fault, sites: &[Site]) -> Vec<
 
 /// Returns the nearest messages that a second instance may handle while the first one handles `message`.
 fn partners(trace: &Trace, message: usize) -> Vec<usize> {
-    let movable = handled(trace).filter(|(other, seen)| trace.may_move(*other, &seen.queue));
+    let movable = handled(trace).filter(|(other, traced)| trace.may_move(*other, &traced.queue));
     let mut others = Vec::from_iter(movable.map(|(other, _)| other));
     others.retain(|other| *other != message && !trace.follows(*other, message));
     others.sort_by_key(|other| other.abs_diff(message));
@@ -224,98 +309,3 @@ pub(super) fn draw_plan(seed: u64, possible: &[Vec<Fault>]) -> Plan {
     }
     Plan { seed, faults }
 }
-
-
-
-
-// JOINED: The results of a crash test.
-
-/// The numbers of a crash test that has passed.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Report {
-    /// The number of runs, each with fresh state.
-    pub runs: u64,
-    /// The number of [points](super::point) and other waits in the run without faults. The service has crashed at each.
-    pub points: u64,
-    /// The number of faults in all runs, with the crashes.
-    pub faults: u64,
-    /// The number of crashes in all runs.
-    pub crashes: u64,
-    /// The number of dead-lettered messages in all runs.
-    pub dead_letters: u64,
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { runs, points, faults, crashes, dead_letters } = self;
-        write!(
-            f,
-            "runs: {runs}, points: {points}, faults: {faults}, crashes: {crashes}, dead letters: {dead_letters}"
-        )
-    }
-}
-
-/// A run that has failed, with the fewest faults that make it fail.
-///
-/// `Display` and `Debug` both print the faults, the cause, and the command that repeats the run.
-#[derive(Clone)]
-pub struct FailedRun {
-    pub(super) faults: Vec<String>,
-    pub(super) cause: String,
-    pub(super) seed: u64,
-    pub(super) replay: String,
-    /// The name of the test, if its thread has one.
-    pub(super) test: Option<String>,
-}
-
-impl FailedRun {
-    /// Returns one sentence for each fault, in the order in which they happened.
-    pub fn faults(&self) -> &[String] {
-        &self.faults
-    }
-
-    /// Returns the text of the assertion that has failed, or another reason, such as a dead letter.
-    pub fn cause(&self) -> &str {
-        &self.cause
-    }
-
-    /// Returns the seed of the run. With 0, concurrent calls take turns.
-    pub fn seed(&self) -> u64 {
-        self.seed
-    }
-
-    /// Returns the text for [`CrashTest::replay`](super::CrashTest::replay).
-    pub fn replay(&self) -> &str {
-        &self.replay
-    }
-}
-
-impl fmt::Display for FailedRun {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { faults, cause, seed, replay, test } = self;
-        match faults.len() {
-            0 if *seed == 0 => writeln!(f, "The crash test has failed without any fault.")?,
-            0 => writeln!(
-                f,
-                "The crash test has failed without any fault, when concurrent calls ran in the order of seed {seed}."
-            )?,
-            1 => writeln!(f, "The crash test has failed with 1 fault (seed {seed}):")?,
-            count => writeln!(f, "The crash test has failed with {count} faults (seed {seed}):")?,
-        }
-        faults.iter().zip(1..).try_for_each(|(fault, number)| writeln!(f, "  {number}. {fault}"))?;
-        write!(f, "\n{cause}\n\nRepeat this run: {REPLAY_VARIABLE}={replay} cargo test")?;
-        test.iter().try_for_each(|test| write!(f, " {test} -- --exact"))
-    }
-}
-
-impl fmt::Debug for FailedRun {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl std::error::Error for FailedRun {}
-
-
-

@@ -8,9 +8,9 @@ use crate::message::Message;
 #[derive(Default)]
 pub(super) struct Trace {
     /// The messages of the test, and then all others in the order in which the service got them.
-    pub(super) messages: Vec<Seen>,
+    pub(super) messages: Vec<TracedMessage>,
     /// The number of the messages of the test.
-    pub(super) given: usize,
+    pub(super) initial_count: usize,
     /// The places at which the service can crash.
     pub(super) sites: Vec<Site>,
     /// The sites before and after each publish.
@@ -34,7 +34,7 @@ pub(super) struct Trace {
 
 /// All messages with one id in one queue.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct TracedMessage {
     pub(super) queue: String,
     pub(super) id: String,
     /// The hash of the key of `ordered_by`.
@@ -52,32 +52,33 @@ pub(super) struct Seen {
 
 impl Trace {
     /// Adds a message of the test. It has its own place even if its id is known, so that the user can count them.
-    pub(super) fn give(&mut self, queue: &str, message: &Message) {
+    pub(super) fn add_initial(&mut self, queue: &str, message: &Message) {
         self.add(queue, message).unfetched = 0;
-        self.given += 1;
+        self.initial_count += 1;
         let first = self.number(queue, message);
         self.messages[first].unfetched += 1;
     }
 
     /// Returns the place of a message. Adds it if it is new.
     pub(super) fn number(&mut self, queue: &str, message: &Message) -> usize {
-        let found = self.messages.iter().position(|seen| seen.id == message.id() && seen.queue == queue);
+        let found =
+            self.messages.iter().position(|traced| traced.id == message.id() && traced.queue == queue);
         found.unwrap_or_else(|| {
             self.add(queue, message);
             self.messages.len() - 1
         })
     }
 
-    fn add(&mut self, queue: &str, message: &Message) -> &mut Seen {
+    fn add(&mut self, queue: &str, message: &Message) -> &mut TracedMessage {
         let (queue, id, place) = (queue.to_owned(), message.id().to_owned(), self.messages.len());
-        self.messages.push(Seen { queue, id, unfetched: 1, ..Seen::default() });
+        self.messages.push(TracedMessage { queue, id, unfetched: 1, ..TracedMessage::default() });
         &mut self.messages[place]
     }
 
     /// Returns words such as `message 2 of "orders"`. Most ids are random, and would mean nothing to the reader.
     pub(super) fn name(&self, message: usize) -> String {
         let queue = &self.messages[message].queue;
-        let place = self.messages[..=message].iter().filter(|seen| seen.queue == *queue).count();
+        let place = self.messages[..=message].iter().filter(|traced| traced.queue == *queue).count();
         format!("message {place} of {queue:?}")
     }
 
@@ -85,18 +86,19 @@ impl Trace {
     ///
     /// The key of a message that the service has published is unknown until it arrives, so it keeps its place.
     pub(super) fn may_be_late(&self, message: usize, queue: &str) -> bool {
-        !self.serial.contains(queue) && (message < self.given || !self.ordered.contains(queue))
+        !self.serial.contains(queue) && (message < self.initial_count || !self.ordered.contains(queue))
     }
 
     /// Returns true if `later` must not overtake `earlier`.
     pub(super) fn follows(&self, later: usize, earlier: usize) -> bool {
-        let key = |message: usize| self.messages.get(message).and_then(|seen| Some((seen.key?, &seen.queue)));
-        earlier < later && later < self.given && key(earlier).is_some() && key(earlier) == key(later)
+        let key =
+            |message: usize| self.messages.get(message).and_then(|traced| Some((traced.key?, &traced.queue)));
+        earlier < later && later < self.initial_count && key(earlier).is_some() && key(earlier) == key(later)
     }
 
     /// Returns true if a second instance may handle a message of this or a later run, before or after the others.
     pub(super) fn may_move(&self, message: usize, queue: &str) -> bool {
-        self.may_be_late(message, queue) && !(0..self.given).any(|later| self.follows(later, message))
+        self.may_be_late(message, queue) && !(0..self.initial_count).any(|later| self.follows(later, message))
     }
 
     pub(super) fn has_order(&self, queue: &str) -> bool {

@@ -3,112 +3,66 @@
 //! A run has its own thread, on which all instances of the service run. The run is the probe of that thread,
 //! which is how code finds it.
 
-
-mod connection;
 mod calls;
-pub(super) mod gates;
-pub(super) mod scheduler;
-
+mod connection;
+mod gates;
+mod scheduler;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::{Instant, Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+use tokio::task;
+use tokio_util::sync::CancellationToken;
 
-use self::connection::{Delivery, Interception};
-use self::calls::{Call, Calls};
-use self::gates::Gate;
-use super::Options;
+use self::calls::CallProbe;
+use self::connection::Interception;
+use self::gates::{Gate, GateKind};
 use super::plan::{Fault, Plan, Site};
 use super::trace::Trace;
-use crate::clock::{Clock, ControlledClock, after, Sleep};
+use super::{Options, Service};
+use crate::clock::{Clock, ControlledClock, Sleep, SystemClock, after};
 use crate::consumer::probe::{self, ProbedConsumer};
 use crate::drivers::memory::MemoryBroker;
+use crate::message::Message;
 
+/// The time for which the service runs on after a publish has failed outside of a consumer.
+const RESTART_DELAY: Duration = Duration::from_secs(2);
 
+/// The first delay. It is shorter than that of a retry, because the other message may need this one.
+const FIRST_WITHHOLD: Duration = Duration::from_millis(500);
 
+/// The number of delays, which double. Together, they outlast the longest wait for a batch.
+const MAX_WITHHOLDS: u32 = 12;
 
+/// The real time after which a call that waits for I/O is taken to wait for a lock of another call.
+const IO_TIMEOUT: Duration = Duration::from_millis(25);
+
+/// The same for the start function, which opens connections.
+const START_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The delay of the first late message of a plan. The clock moves only when all other messages are handled.
+const LATENESS: Duration = Duration::from_millis(100);
 
 pub(super) struct World {
     pub(super) options: Arc<Options>,
     pub(super) plan: Plan,
     /// The trace of the run without faults. It is empty during that run.
-    pub(super) baseline: Arc<Trace>,
+    baseline: Arc<Trace>,
     pub(super) clock: ControlledClock,
     pub(super) memory: MemoryBroker,
     /// Notified when a delivery is handed to an instance.
-    pub(super) handed: Notify,
+    injected: Notify,
     /// Notified when a call reaches a gate or ends.
-    pub(super) moved: Notify,
+    moved: Notify,
     /// True while a gate wakes its future. It is no part of the state, because a waker may be called under that lock.
-    pub(super) is_opening: AtomicBool,
+    is_opening: AtomicBool,
     /// Taken after the lock of an engine, and before that of the memory broker.
     state: Mutex<State>,
-}
-
-/// One start of the service.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct InstanceId {
-    /// The number of crashes before the start.
-    pub(super) generation: u32,
-    /// True for the instance that gets only the messages which a fault hands to it.
-    pub(super) is_second: bool,
-}
-
-/// The code that the thread is running.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Current {
-    pub(super) instance: InstanceId,
-    /// The call of a consumer.
-    pub(super) call: Option<u64>,
-    /// True for the condition of `until`, which is no part of the service.
-    pub(super) is_condition: bool,
-}
-
-/// Keeps a call at its gates until another delivery has caught up.
-pub(super) struct Hold {
-    pub(super) call: u64,
-    /// The token of the other delivery.
-    pub(super) token: u64,
-    /// True if the hold lasts until that delivery is settled, and not only until its call begins.
-    pub(super) lasts: bool,
-}
-
-/// `calls`, `gates`, `holds`, `deliveries` and `restart` belong to the current generation, because a crash clears them.
-pub(super) struct State {
-    pub(super) current: Current,
-    pub(super) generation: u32,
-    /// The faults that have not happened yet.
-    pub(super) faults: Vec<Fault>,
-    pub(super) trace: Trace,
-    pub(super) calls: BTreeMap<u64, Call>,
-    /// The closed gates, oldest first.
-    pub(super) gates: Vec<Gate>,
-    pub(super) holds: Vec<Hold>,
-    /// The unsettled deliveries, by token.
-    pub(super) deliveries: BTreeMap<u64, Delivery>,
-    /// The queues that must become empty: those with messages of the test, and those with a source.
-    pub(super) consumed: BTreeSet<String>,
-    pub(super) restart: Restart,
-    /// The gates whose publish must fail.
-    pub(super) failed_gates: BTreeSet<u64>,
-    /// The time at which the withheld messages arrive.
-    pub(super) withheld_until: Instant,
-    /// The time at which a delayed duplicate arrives.
-    pub(super) duplicate_due: Option<Instant>,
-    /// The number of points outside of calls.
-    pub(super) task_points: usize,
-    /// The time at which a message was last published, fetched or settled.
-    pub(super) last_traffic: Instant,
-    /// The labels of the points outside of calls since then, once the clock has moved.
-    pub(super) polled: BTreeSet<String>,
-    /// Grows with each step of the service that the test sees.
-    pub(super) steps: u64,
-    last_id: u64,
 }
 
 impl World {
@@ -122,7 +76,7 @@ impl World {
         options.keyed.iter().for_each(|(queue, limit)| memory.queue(queue).make_keyed(*limit));
         for (queue, message) in &options.messages {
             memory.queue(queue).publish(message.clone());
-            trace.give(queue, message);
+            trace.add_initial(queue, message);
             consumed.insert(queue.clone());
         }
         let state = State {
@@ -145,19 +99,24 @@ impl World {
             steps: 0,
             last_id: 0,
         };
-        let (handed, moved, is_opening) = (Notify::new(), Notify::new(), AtomicBool::new(false));
-        Self { options, plan, baseline, clock, memory, handed, moved, is_opening, state: Mutex::new(state) }
+        let (injected, moved, is_opening) = (Notify::new(), Notify::new(), AtomicBool::new(false));
+        Self { options, plan, baseline, clock, memory, injected, moved, is_opening, state: Mutex::new(state) }
+    }
+
+    /// Runs the service on this thread until its work is done, and then ends it. Returns the reason if that fails.
+    pub(super) fn run_service(self: Arc<Self>, service: Service) -> Result<(), String> {
+        scheduler::run(self, service)
     }
 
     /// Makes this the run of the current thread, until the thread ends.
-    pub(super) fn enter(self: &Arc<Self>) {
-        probe::install(Arc::new(Calls(Arc::clone(self))));
+    fn enter(self: &Arc<Self>) {
+        probe::install(Arc::new(CallProbe(Arc::clone(self))));
     }
 
     /// Returns the run of the current thread.
-    pub(super) fn current() -> Option<Arc<Self>> {
+    fn current() -> Option<Arc<Self>> {
         let probe: Arc<dyn Any> = probe::current()?;
-        probe.downcast_ref().map(|Calls(world)| Arc::clone(world))
+        probe.downcast_ref().map(|CallProbe(world)| Arc::clone(world))
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
@@ -165,7 +124,7 @@ impl World {
     }
 
     /// Runs `work` as other code than the current one.
-    pub(super) fn running<R>(&self, change: impl FnOnce(&mut Current), work: impl FnOnce() -> R) -> R {
+    fn running<R>(&self, change: impl FnOnce(&mut Current), work: impl FnOnce() -> R) -> R {
         /// A handler can panic.
         struct Restore<'a>(&'a World, Current);
 
@@ -185,88 +144,22 @@ impl World {
     }
 
     /// Moves the clock by the longest delay. No task runs meanwhile, so none uses up its retries.
-    pub(super) fn stand_still(&self) {
+    fn skip_longest_delay(&self) {
         let end = after(self.clock.now(), self.options.longest_delay);
         while self.clock.step(end) {}
         self.note_traffic(&mut self.lock());
     }
 
-    pub(super) fn note_traffic(&self, state: &mut State) {
+    fn note_traffic(&self, state: &mut State) {
         state.last_traffic = self.clock.now();
         state.polled.clear();
         state.steps += 1;
     }
-}
 
-impl State {
-    pub(super) fn new_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
-    }
-
-    /// Returns true if the instance has crashed. Its tasks can still run for a moment, but get past no gate and no call of the broker.
-    pub(super) fn has_crashed(&self, instance: InstanceId) -> bool {
-        instance.generation != self.generation
-    }
-
-    /// Returns true if the plan has this fault, which must then happen.
-    pub(super) fn take_fault(&mut self, fault: Fault) -> bool {
-        let place = self.faults.iter().position(|planned| *planned == fault);
-        place.map(|place| self.faults.remove(place)).is_some()
-    }
-
-    /// Crashes all instances. `moment` completes the sentence "the service crashes".
-    pub(super) fn crash(&mut self, moment: &str) {
-        self.trace.faults.push(format!("The service crashes {moment}, and starts again."));
-        self.trace.crashes += 1;
-        self.end_generation();
-    }
-
-    pub(super) fn end_generation(&mut self) {
-        self.generation += 1;
-        self.calls.clear();
-        self.gates.clear();
-        self.holds.clear();
-        self.deliveries.clear();
-        self.restart = Restart::default();
-    }
-}
-
-// JOINED: Ends the service without a crash: by a shutdown, or after an error of the broker. Production then starts it again.
-
-/// The time for which the service runs on after a publish has failed outside of a consumer.
-const RESTART_DELAY: Duration = Duration::from_secs(2);
-
-/// The reasons for which the current generation may end.
-#[derive(Default)]
-pub(super) struct Restart {
-    /// The consumers of the first instance.
-    consumers: Vec<ProbedConsumer>,
-    is_shutting_down: bool,
-    /// True after a fault that can end the start function with an error, such as a stale ack.
-    pub(super) expects_error: bool,
-    pub(super) due: Option<Instant>,
-}
-
-impl Restart {
-    pub(super) fn add(&mut self, instance: InstanceId, consumer: ProbedConsumer) {
-        if !instance.is_second {
-            self.consumers.push(consumer);
-        }
-    }
-
-    /// Plans a restart, because an error may end a task of the service. That loses nothing, so it must not fail the run.
-    pub(super) fn plan(&mut self, now: Instant) {
-        self.expects_error = true;
-        self.due = Some(after(now, RESTART_DELAY));
-    }
-}
-
-impl World {
     /// Begins a shutdown if the plan has one for the wait that a call has just begun.
     ///
     /// Other faults happen when a wait has ended. Then a handler that selects on its token would not see the cancellation.
-    pub(super) fn note_wait(&self, id: u64) {
+    fn note_wait(&self, id: u64) {
         let mut state = self.lock();
         let gate = state.gates.iter().rposition(|gate| gate.call == Some(id));
         let call = state.calls.get(&id).filter(|call| !call.instance.is_second);
@@ -293,7 +186,7 @@ impl World {
         consumers.iter().for_each(ProbedConsumer::cancel);
     }
 
-    pub(super) fn is_restart_due(&self, now: Instant) -> bool {
+    fn is_restart_due(&self, now: Instant) -> bool {
         let state = self.lock();
         let is_late = state.restart.due.is_some_and(|due| due <= now);
         let stopping = state.restart.is_shutting_down.then(|| state.restart.consumers.clone());
@@ -302,7 +195,7 @@ impl World {
     }
 
     /// Restarts the service if a fault explains the error of its start function. Otherwise, returns false.
-    pub(super) fn restart_after_error(&self, instance: InstanceId) -> bool {
+    fn restart_after_error(&self, instance: InstanceId) -> bool {
         let state = self.lock();
         if state.has_crashed(instance) {
             return true;
@@ -317,48 +210,33 @@ impl World {
         is_expected
     }
 
-    pub(super) fn restart(&self) {
+    fn restart(&self) {
         let mut state = self.lock();
         state.end_generation();
         // Background tasks get their whole time again.
         self.note_traffic(&mut state);
     }
-}
 
-
-
-
-// JOINED: Decides which messages meet: on two instances, or in one batch.
-// JOINED:
-// JOINED: A message that must wait for another one stays in its queue with a delay. So it arrives anyway if the other one never comes.
-
-/// The first delay. It is shorter than that of a retry, because the other message may need this one.
-const FIRST_DELAY: Duration = Duration::from_millis(500);
-
-/// The number of delays, which double. Together, they outlast the longest wait for a batch.
-const MAX_DELAYS: u32 = 12;
-
-impl World {
     /// Returns a delay if the first instance must not get this message yet.
-    pub(super) fn withhold(&self, state: &mut State, number: usize) -> Option<Duration> {
+    fn withhold(&self, state: &mut State, number: usize) -> Option<Duration> {
         let awaited = state.faults.iter().find_map(|fault| self.awaited_by(state, *fault, number))?;
         let is_about_to_start = !state.deliveries.is_empty()
             && state.trace.messages.get(awaited).is_none_or(|awaited| awaited.calls == 0);
-        let seen = &mut state.trace.messages[number];
-        if seen.calls > 0 || seen.withheld > MAX_DELAYS {
+        let traced = &mut state.trace.messages[number];
+        if traced.calls > 0 || traced.withheld > MAX_WITHHOLDS {
             return None;
         }
-        if seen.withheld == MAX_DELAYS || seen.withheld > 0 && !is_about_to_start {
-            seen.withheld = MAX_DELAYS + 1;
+        if traced.withheld == MAX_WITHHOLDS || traced.withheld > 0 && !is_about_to_start {
+            traced.withheld = MAX_WITHHOLDS + 1;
             let fault = format!("The broker delivers {} after the others.", state.trace.name(number));
             state.trace.faults.push(fault);
             return None;
         }
         let now = self.clock.now();
         if state.withheld_until <= now {
-            state.withheld_until = after(now, FIRST_DELAY * 2_u32.pow(seen.withheld));
+            state.withheld_until = after(now, FIRST_WITHHOLD * 2_u32.pow(traced.withheld));
         }
-        seen.withheld += 1;
+        traced.withheld += 1;
         Some(state.withheld_until - now)
     }
 
@@ -380,37 +258,393 @@ impl World {
 
     /// Hands a message to the second instance if the plan has the fault `with` that message. Returns the name of the message.
     ///
-    /// `call` stands still until the other call begins or, if the hold `lasts`, until its message is settled.
-    pub(super) fn meet(
+    /// `call` stands still until the other call begins or, if the hold `until_settled`, until its message is settled.
+    fn deliver_to_second(
         &self,
         state: &mut State,
         call: u64,
         with: impl Fn(usize) -> Fault,
-        lasts: bool,
+        until_settled: bool,
     ) -> Option<String> {
         let first = state.calls.get(&call).map(|call| call.instance).filter(|first| !first.is_second)?;
         let number = (0..state.trace.messages.len()).find(|other| state.faults.contains(&with(*other)))?;
-        let seen = &state.trace.messages[number];
+        let traced = &state.trace.messages[number];
         let mut earlier = (0..number).filter(|earlier| self.baseline.follows(number, *earlier));
         let is_its_turn = earlier.all(|earlier| state.trace.messages[earlier].was_acked);
-        if seen.calls > 0 || !is_its_turn || !self.baseline.may_move(number, &seen.queue) {
+        if traced.calls > 0 || !is_its_turn || !self.baseline.may_move(number, &traced.queue) {
             return None;
         }
-        let (message, token) = self.memory.queue(&seen.queue).deliver_now(&seen.id)?;
+        let (message, token) = self.memory.queue(&traced.queue).deliver_now(&traced.id)?;
         state.take_fault(with(number));
-        self.hand_over(state, token, Delivery::new(InstanceId { is_second: true, ..first }, number, message));
-        state.holds.push(Hold { call, token, lasts });
+        self.inject_delivery(
+            state,
+            token,
+            Delivery::new(InstanceId { is_second: true, ..first }, number, message),
+        );
+        state.holds.push(Hold { call, token, until_settled });
         Some(state.trace.name(number))
+    }
+
+    /// Adds a call, and starts the calls of a second instance that the plan has for its messages.
+    fn begin_call(&self, state: &mut State, instance: InstanceId, caller: Caller, messages: &[usize]) -> u64 {
+        let id = state.new_id();
+        if state.has_crashed(instance) {
+            return id;
+        }
+        messages.iter().for_each(|message| state.trace.messages[*message].calls += 1);
+        let subject = messages.first().map(|first| (*first, state.trace.messages[*first].calls));
+        state.calls.insert(
+            id,
+            Call {
+                instance,
+                caller,
+                subject,
+                waits: 0,
+                cancellation: None,
+                sleeps: Vec::new(),
+                last_step: SystemClock.now(),
+            },
+        );
+        state.steps += 1;
+        for &message in messages {
+            if let Some(token) = state.find_token(instance, message) {
+                state.holds.retain(|hold| hold.until_settled || hold.token != token);
+            }
+            if !instance.is_second
+                && state.take_fault(Fault::Concurrent(message))
+                && let Some(token) = self.deliver_again(state, id, message, false)
+            {
+                let name = state.trace.name(message);
+                state
+                    .trace
+                    .faults
+                    .push(format!("Two instances of the service handle {name} at the same time."));
+                state.holds.push(Hold { call: id, token, until_settled: false });
+            }
+            if let Some(other) =
+                self.deliver_to_second(state, id, |other| Fault::Together(message, other), false)
+            {
+                let name = state.trace.name(message);
+                state.trace.faults.push(format!(
+                    "Two instances of the service handle {name} and {other} at the same time."
+                ));
+            }
+        }
+        id
+    }
+
+    /// Removes a call that has its result. The service can crash here, before the settlement.
+    fn complete_call(&self, state: &mut State, id: u64) {
+        let Some((message, call)) = self.remove_call(state, id).and_then(|call| call.subject) else { return };
+        let site = Site::Call { message, call, wait: Site::END };
+        state.trace.sites.push(site);
+        if state.take_fault(Fault::Crash(site)) {
+            state.crash(&format!(
+                "between the end of {} and its settlement",
+                state.describe_call(message, call)
+            ));
+        }
+    }
+
+    fn remove_call(&self, state: &mut State, id: u64) -> Option<Call> {
+        state.holds.retain(|hold| hold.call != id);
+        state.steps += 1;
+        self.moved.notify_waiters();
+        state.calls.remove(&id)
+    }
+
+    /// Notes that the start function has done its part.
+    fn complete_start(&self, state: &mut State, instance: InstanceId) {
+        if let Some(start) = state.find_call(instance, |caller| caller == Caller::Start) {
+            self.remove_call(state, start);
+        }
+    }
+
+    /// Hands the message of a call to the second instance, or to the only one. Returns the token of the new delivery.
+    ///
+    /// Returns `None` if the message is not in flight on the memory broker.
+    fn deliver_again(&self, state: &mut State, call: u64, number: usize, ends_first: bool) -> Option<u64> {
+        let first = state.calls.get(&call).map(|call| call.instance).filter(|first| !first.is_second)?;
+        let queue = &state.trace.messages[number].queue;
+        let token = state.find_token(first, number)?;
+        let (message, token) = self.memory.queue(queue).deliver_again(token, ends_first)?;
+        let instance = InstanceId { is_second: self.options.has_second_instance, ..first };
+        self.inject_delivery(state, token, Delivery::new(instance, number, message));
+        Some(token)
+    }
+
+    /// Lets the next fetch of its instance return a delivery.
+    fn inject_delivery(&self, state: &mut State, token: u64, delivery: Delivery) {
+        state.deliveries.insert(token, Delivery { is_fetched: false, ..delivery });
+        self.injected.notify_waiters();
+    }
+
+    /// Returns the delay of a message that is fetched for the first time, if the plan makes it late.
+    fn lateness(&self, state: &mut State, number: usize) -> Option<Duration> {
+        let traced = &mut state.trace.messages[number];
+        traced.unfetched = traced.unfetched.checked_sub(1)?;
+        if !self.baseline.may_be_late(number, &traced.queue) {
+            return None;
+        }
+        let delays = |fault: &Fault| matches!(*fault, Fault::Late(late) if late == number || self.baseline.follows(number, late));
+        let rank = self.plan.faults.iter().rposition(delays)?;
+        if state.take_fault(Fault::Late(number)) {
+            let has_key = self.baseline.messages.get(number).is_some_and(|traced| traced.key.is_some());
+            let others = if has_key { "the messages with other keys" } else { "the others" };
+            state
+                .trace
+                .faults
+                .push(format!("The broker delivers {} after {others}.", state.trace.name(number)));
+        }
+        Some(LATENESS * (rank as u32 + 1))
     }
 }
 
+/// Waits until the scheduler lets the service continue past a point. Returns at once on a thread without a run.
+pub(super) async fn wait_at_point(label: &str) {
+    gates::wait_at_gate(|| GateKind::Point(label.to_owned())).await;
+}
 
+/// `calls`, `gates`, `holds`, `deliveries` and `restart` belong to the current generation, because a crash clears them.
+pub(super) struct State {
+    current: Current,
+    generation: u32,
+    /// The faults that have not happened yet.
+    faults: Vec<Fault>,
+    pub(super) trace: Trace,
+    calls: BTreeMap<u64, Call>,
+    /// The closed gates, oldest first.
+    gates: Vec<Gate>,
+    holds: Vec<Hold>,
+    /// The unsettled deliveries, by token.
+    deliveries: BTreeMap<u64, Delivery>,
+    /// The queues that must become empty: those with messages of the test, and those with a source.
+    consumed: BTreeSet<String>,
+    restart: Restart,
+    /// The gates whose publish must fail.
+    failed_gates: BTreeSet<u64>,
+    /// The time at which the withheld messages arrive.
+    withheld_until: Instant,
+    /// The time at which a delayed duplicate arrives.
+    duplicate_due: Option<Instant>,
+    /// The number of points outside of calls.
+    task_points: usize,
+    /// The time at which a message was last published, fetched or settled.
+    last_traffic: Instant,
+    /// The labels of the points outside of calls since then, once the clock has moved.
+    polled: BTreeSet<String>,
+    /// Grows with each step of the service that the test sees.
+    steps: u64,
+    last_id: u64,
+}
 
+impl State {
+    fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
 
-// JOINED: The clock of the broker in a run. It notes which calls sleep, so that the scheduler can skip that time.
+    /// Returns true if the instance has crashed. Its tasks can still run for a moment, but get past no gate and no call of the broker.
+    fn has_crashed(&self, instance: InstanceId) -> bool {
+        instance.generation != self.generation
+    }
+
+    /// Returns true if the plan has this fault, which must then happen.
+    fn take_fault(&mut self, fault: Fault) -> bool {
+        let index = self.faults.iter().position(|planned| *planned == fault);
+        index.map(|index| self.faults.remove(index)).is_some()
+    }
+
+    /// Crashes all instances. `moment` completes the sentence "the service crashes".
+    fn crash(&mut self, moment: &str) {
+        self.trace.faults.push(format!("The service crashes {moment}, and starts again."));
+        self.trace.crashes += 1;
+        self.end_generation();
+    }
+
+    fn end_generation(&mut self) {
+        self.generation += 1;
+        self.calls.clear();
+        self.gates.clear();
+        self.holds.clear();
+        self.deliveries.clear();
+        self.restart = Restart::default();
+    }
+
+    /// Returns the call to which the running code belongs. In a loop that holds several messages, that is the newest.
+    fn current_call(&self) -> Option<u64> {
+        let (instance, current) = (self.current.instance, task::try_id());
+        let is_current = |call: &Call| match call.caller {
+            Caller::Consumer => false,
+            Caller::Loop { task, .. } => task == current,
+            Caller::Start => current.is_none(),
+        };
+        let mut calls = self.calls.iter().rev().filter(|(_, call)| call.instance == instance);
+        self.current.call.or_else(|| calls.find(|(_, call)| is_current(call)).map(|(id, _)| *id))
+    }
+
+    fn find_call(&self, instance: InstanceId, is_caller: impl Fn(Caller) -> bool) -> Option<u64> {
+        self.calls
+            .iter()
+            .find(|(_, call)| call.instance == instance && is_caller(call.caller))
+            .map(|(id, _)| *id)
+    }
+
+    /// Returns the calls that wait neither at a gate nor for the clock.
+    fn waiting_calls(&self) -> impl Iterator<Item = &Call> {
+        let is_at_gate = |id: u64| self.gates.iter().any(|gate| gate.call == Some(id));
+        self.calls
+            .iter()
+            .filter(move |(id, call)| call.sleeps.is_empty() && !is_at_gate(**id))
+            .map(|(_, call)| call)
+    }
+
+    fn note_step(&mut self, call: Option<u64>) {
+        self.steps += 1;
+        if let Some(call) = call.and_then(|call| self.calls.get_mut(&call)) {
+            call.last_step = SystemClock.now();
+        }
+    }
+
+    fn describe_call(&self, message: usize, call: usize) -> String {
+        let name = self.trace.name(message);
+        if call == 1 { format!("the call for {name}") } else { format!("call {call} for {name}") }
+    }
+
+    fn describe(&self, call: &Call) -> String {
+        call.subject
+            .map_or("the start function".to_owned(), |(message, call)| self.describe_call(message, call))
+    }
+
+    /// Returns the token of the oldest delivery of a message to an instance.
+    fn find_token(&self, instance: InstanceId, message: usize) -> Option<u64> {
+        let mut deliveries = self.deliveries.iter();
+        deliveries
+            .find(|(_, delivery)| delivery.instance == instance && delivery.number == message)
+            .map(|(token, _)| *token)
+    }
+}
+
+/// One start of the service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct InstanceId {
+    /// The number of crashes before the start.
+    generation: u32,
+    /// True for the instance that gets only the messages which a fault hands to it.
+    is_second: bool,
+}
+
+/// The code that the thread is running.
+#[derive(Clone, Copy, Default)]
+struct Current {
+    instance: InstanceId,
+    /// The call of a consumer.
+    call: Option<u64>,
+    /// True for the condition of `until`, which is no part of the service.
+    is_condition: bool,
+}
+
+/// Keeps a call at its gates until another delivery has caught up.
+struct Hold {
+    call: u64,
+    /// The token of the other delivery.
+    token: u64,
+    /// True if the hold lasts until that delivery is settled, and not only until its call begins.
+    until_settled: bool,
+}
+
+/// The code that makes a call.
+#[derive(Clone, Copy, PartialEq)]
+enum Caller {
+    Consumer,
+    /// A loop in a task, or in the start function. Its call lasts from `receive` to the settlement of this token.
+    Loop {
+        task: Option<task::Id>,
+        token: u64,
+    },
+    /// The start function, until it returns or a source fetches.
+    Start,
+}
+
+/// Work that the service has begun, and that the scheduler waits for.
+struct Call {
+    instance: InstanceId,
+    caller: Caller,
+    /// The first message, and the number of this call among those for it.
+    subject: Option<(usize, usize)>,
+    waits: usize,
+    /// `None` outside of a consumer.
+    cancellation: Option<CancellationToken>,
+    /// The deadlines of its sleeps on the clock of the broker.
+    sleeps: Vec<Instant>,
+    /// The real time of its last step.
+    last_step: Instant,
+}
+
+impl Call {
+    fn next_site(&mut self) -> Option<Site> {
+        self.waits += 1;
+        self.subject.map(|(message, call)| Site::Call { message, call, wait: self.waits })
+    }
+
+    /// Returns the site of the wait that has begun. Unless it is at a gate, it is counted only at its end.
+    fn current_site(&self, is_at_gate: bool) -> Option<Site> {
+        self.subject.map(|(message, call)| Site::Call {
+            message,
+            call,
+            wait: self.waits + usize::from(!is_at_gate),
+        })
+    }
+
+    /// Returns true if the call has waited for so long that other calls should continue without it.
+    fn is_overdue(&self, now: Instant) -> bool {
+        now > after(self.last_step, if self.caller == Caller::Start { START_TIMEOUT } else { IO_TIMEOUT })
+    }
+}
+
+/// A message that an instance has not settled yet.
+struct Delivery {
+    instance: InstanceId,
+    /// The place of the message in the trace.
+    number: usize,
+    message: Message,
+    /// False while a further delivery waits for its instance.
+    is_fetched: bool,
+}
+
+impl Delivery {
+    fn new(instance: InstanceId, number: usize, message: Message) -> Self {
+        Self { instance, number, message, is_fetched: true }
+    }
+}
+
+/// The reasons for which the current generation may end.
+#[derive(Default)]
+struct Restart {
+    /// The consumers of the first instance.
+    consumers: Vec<ProbedConsumer>,
+    is_shutting_down: bool,
+    /// True after a fault that can end the start function with an error, such as a stale ack.
+    expects_error: bool,
+    due: Option<Instant>,
+}
+
+impl Restart {
+    fn add(&mut self, instance: InstanceId, consumer: ProbedConsumer) {
+        if !instance.is_second {
+            self.consumers.push(consumer);
+        }
+    }
+
+    /// Plans a restart, because an error may end a task of the service. That loses nothing, so it must not fail the run.
+    fn plan(&mut self, now: Instant) {
+        self.expects_error = true;
+        self.due = Some(after(now, RESTART_DELAY));
+    }
+}
 
 #[derive(Debug)]
-pub(super) struct RunClock(pub(super) ControlledClock);
+struct RunClock(ControlledClock);
 
 impl Clock for RunClock {
     fn now(&self) -> Instant {
@@ -460,12 +694,9 @@ impl Sleeping {
 impl Drop for Sleeping {
     fn drop(&mut self) {
         if let Some(call) = self.world.lock().calls.get_mut(&self.call)
-            && let Some(place) = call.sleeps.iter().position(|deadline| *deadline == self.deadline)
+            && let Some(index) = call.sleeps.iter().position(|deadline| *deadline == self.deadline)
         {
-            call.sleeps.swap_remove(place);
+            call.sleeps.swap_remove(index);
         }
     }
 }
-
-
-

@@ -15,7 +15,7 @@ use super::Parser;
 const CASES: &str = "WINDLASS_FUZZ_CASES";
 
 /// The time limit for one input. The largest ones need about a second, or minutes with a quadratic parser.
-const TIME_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stack of a worker of tokio.
 const STACK: usize = 2 << 20;
@@ -86,10 +86,10 @@ fn run(parser: Parser, input: &[u8]) -> Result<bool, String> {
         sender.send((is_accepted, memory.bytes_max))
     };
     thread::Builder::new().stack_size(STACK).spawn(check).unwrap();
-    let harm = match receiver.recv_timeout(TIME_LIMIT) {
+    let harm = match receiver.recv_timeout(TIMEOUT) {
         Ok((is_accepted, memory)) if memory <= Parser::memory_limit(input) => return Ok(is_accepted),
         Ok((_, memory)) => format!("used {memory} bytes"),
-        Err(RecvTimeoutError::Timeout) => format!("took over {TIME_LIMIT:?}"),
+        Err(RecvTimeoutError::Timeout) => format!("took over {TIMEOUT:?}"),
         Err(RecvTimeoutError::Disconnected) => "panicked".into(),
     };
     let start = input[..input.len().min(1_000)].escape_ascii();

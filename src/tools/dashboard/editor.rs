@@ -1,8 +1,8 @@
 //! The form that edits a dead letter for its redrive.
 
-use std::sync::Arc;
 use std::collections::HashSet;
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::{Form, Query, State};
@@ -10,20 +10,23 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde::Deserialize;
 
-use super::jobs::{Task, self};
-use super::{Failure, Frame, Page, render, App};
+use super::jobs::{self, Preview, Task};
 use super::selection::Selection;
 use super::text::{self, Body, start};
+use super::{App, Failure, Frame, Page, render};
+use crate::codec::charset::readable_body;
+use crate::error::text::deceptive;
 use crate::error::{Error, ErrorKind};
 use crate::message::Message;
 use crate::tools::dead_letters::Edit;
-use crate::codec::charset::readable_body;
-use crate::error::text::deceptive;
-
-
 
 /// The length of the longest header in a confirmation.
 const MAX_HEADER: usize = 1_100;
+
+/// The size of the longest text. The server accepts forms of 2 MiB, in which a line break takes six bytes.
+const MAX_DRAFT_BYTES: usize = 256 << 10;
+
+const MARK: &str = "⟨U+";
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -35,6 +38,47 @@ pub(super) struct Fields {
     remove_header: String,
 }
 
+impl Fields {
+    fn edit(&self, message: &Message) -> Result<(Edit, Preview), Error> {
+        let body = match (&self.body, Draft::of(message)) {
+            (None, _) => None,
+            (Some(sent), Ok(draft)) => draft.body_for(sent),
+            (Some(_), Err(obstacle)) => return Err(invalid(obstacle)),
+        };
+        let mut preview =
+            Preview { headers: Vec::new(), body: body.as_ref().map(|body| Body::whole(body.as_bytes())) };
+        let mut edit = body.into_iter().fold(Edit::default(), Edit::with_body);
+        for (name, value) in self.headers(message)? {
+            let values = [message.headers().get(name).map(text::header), value.map(String::from)];
+            preview
+                .headers
+                .push((start(name, MAX_HEADER), values.map(|value| Some(start(&value?, MAX_HEADER)))));
+            edit = match value {
+                Some(value) => edit.with_header(name, value),
+                None => edit.without_header(name),
+            };
+        }
+        Ok((edit, preview))
+    }
+
+    /// Returns the headers to change, with `None` for a removal. Spaces around a name or a value are no part of it.
+    fn headers(&self, message: &Message) -> Result<Vec<(&str, Option<&str>)>, Error> {
+        let mut headers = Vec::new();
+        let names = [&*self.remove_header, self.remove_header.trim()];
+        match names.into_iter().find(|name| !name.is_empty() && message.headers().get(name).is_some()) {
+            Some(name) => headers.push((name, None)),
+            None if self.remove_header.trim().is_empty() => {}
+            None => return Err(invalid("The message does not have the header that you want to remove.")),
+        }
+        match self.set_header.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
+            Some((name, value)) if !name.is_empty() => headers.push((name, Some(value))),
+            _ if self.set_header.trim().is_empty() => {}
+            _ => return Err(invalid("The header must have the form name=value.")),
+        }
+        Ok(headers)
+    }
+}
+
 #[derive(Template)]
 #[template(path = "editor.html")]
 struct EditorPage {
@@ -44,16 +88,6 @@ struct EditorPage {
     /// The reason why the form has no body.
     obstacle: Option<&'static str>,
     error: Option<Failure>,
-}
-
-/// The changes of an edit, for its confirmation.
-#[derive(Template)]
-#[template(path = "preview.html")]
-pub(super) struct Preview {
-    /// The name of each header, and its value before and after.
-    headers: Vec<(String, [Option<String>; 2])>,
-    /// `None` if the body stays as it is.
-    body: Option<Body>,
 }
 
 pub(super) async fn form(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
@@ -99,60 +133,9 @@ pub(super) async fn plan(
     }
 }
 
-impl Fields {
-    fn edit(&self, message: &Message) -> Result<(Edit, Preview), Error> {
-        let body = match (&self.body, Draft::of(message)) {
-            (None, _) => None,
-            (Some(sent), Ok(draft)) => draft.body_for(sent),
-            (Some(_), Err(obstacle)) => return Err(invalid(obstacle)),
-        };
-        let mut preview =
-            Preview { headers: Vec::new(), body: body.as_ref().map(|body| Body::whole(body.as_bytes())) };
-        let mut edit = body.into_iter().fold(Edit::default(), Edit::with_body);
-        for (name, value) in self.headers(message)? {
-            let values = [message.headers().get(name).map(text::header), value.map(String::from)];
-            preview
-                .headers
-                .push((start(name, MAX_HEADER), values.map(|value| Some(start(&value?, MAX_HEADER)))));
-            edit = match value {
-                Some(value) => edit.with_header(name, value),
-                None => edit.without_header(name),
-            };
-        }
-        Ok((edit, preview))
-    }
-
-    /// Returns the headers to change, with `None` for a removal. Spaces around a name or a value are no part of it.
-    fn headers(&self, message: &Message) -> Result<Vec<(&str, Option<&str>)>, Error> {
-        let mut headers = Vec::new();
-        let names = [&*self.remove_header, self.remove_header.trim()];
-        match names.into_iter().find(|name| !name.is_empty() && message.headers().get(name).is_some()) {
-            Some(name) => headers.push((name, None)),
-            None if self.remove_header.trim().is_empty() => {}
-            None => return Err(invalid("The message does not have the header that you want to remove.")),
-        }
-        match self.set_header.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
-            Some((name, value)) if !name.is_empty() => headers.push((name, Some(value))),
-            _ if self.set_header.trim().is_empty() => {}
-            _ => return Err(invalid("The header must have the form name=value.")),
-        }
-        Ok(headers)
-    }
-}
-
 fn invalid(text: &'static str) -> Error {
     Error::new(ErrorKind::Invalid, "edit").with_message(text)
 }
-
-// JOINED: Turns a body into the text of a form and back, so that an edit changes only what the user has changed. Does no I/O.
-// JOINED:
-// JOINED: A browser sends each line break as CRLF, and shows or keeps some characters badly. So those become marks such as
-// JOINED: `⟨U+202E⟩`, and line breaks get the form that they had.
-
-/// The size of the longest text. The server accepts forms of 2 MiB, in which a line break takes six bytes.
-const MAX_DRAFT_BYTES: usize = 256 << 10;
-
-const MARK: &str = "⟨U+";
 
 pub(super) struct Draft {
     /// Has LF for each line break.
@@ -215,6 +198,3 @@ fn without_marks(text: &str) -> String {
     }
     body
 }
-
-
-

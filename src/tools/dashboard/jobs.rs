@@ -1,99 +1,48 @@
 //! Owns the tasks that read dead letters or change a queue, and remembers the changes.
 
+use std::cmp::Ordering;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::cmp::Ordering;
 
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use uuid::Uuid;
 use askama::Template;
 use axum::extract::{Form, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, post};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use uuid::Uuid;
 
-use super::editor::Preview;
+use super::groups::Groups;
 use super::selection::Selection;
+use super::text::{self, Body};
+use super::{App, Failure, Frame, Page, render};
 use crate::clock::{Clock, after};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::tools::dead_letters::{Action, Breakdown, DeadLetters, Plan, Summary};
 use crate::tools::live::{self, Scope};
 use crate::tools::overview::{Count, QueueStatus};
-use super::letters::Groups;
-use super::{Failure, Frame, Page, render, App, text};
 use crate::tools::partial_failure::is_refusal;
-
-
-
-
 
 /// The number of jobs that are remembered, besides those that run.
 const MAX_JOBS: usize = 16;
 
 /// The time within which a job must be confirmed.
-const CONFIRMATION_LIMIT: Duration = Duration::from_secs(15 * 60);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 pub(super) struct Jobs {
     clock: Arc<dyn Clock>,
     tasks: TaskTracker,
     stopping: CancellationToken,
     /// A lock for each dead-letter queue. On RabbitMQ and SQS, two readers would each see only a part.
-    turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    queue_locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Oldest first.
     jobs: Mutex<VecDeque<Arc<Job>>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Task {
-    Redrive,
-    /// Redrives one dead letter with changes.
-    Edit,
-    Purge,
-    RunNow,
-    Delete,
-    Empty,
-    DeleteQueue,
-}
-
-/// A task, from its question to its result.
-pub(super) struct Job {
-    /// Random, so that no other site can confirm the job.
-    id: String,
-    pub(super) task: Task,
-    pub(super) selection: Selection,
-    pub(super) planned: Summary,
-    /// Only for dead letters.
-    pub(super) breakdown: Option<Breakdown>,
-    pub(super) caveats: Vec<String>,
-    pub(super) scope: Scope,
-    /// The changes of an edit.
-    pub(super) preview: Option<Preview>,
-    pub(super) progress: watch::Receiver<Summary>,
-    pub(super) stop: CancellationToken,
-    status: QueueStatus,
-    planned_at: Instant,
-    stage: Mutex<Stage>,
-}
-
-pub(super) enum Stage {
-    Planned(Work),
-    Running,
-    Ended(Result<Summary>),
-}
-
-pub(super) enum Work {
-    Letters(Box<Plan>),
-    Live(Box<live::Plan>),
-}
-
-fn place(status: &QueueStatus) -> &str {
-    status.dead_letter_queue.as_ref().unwrap_or(&status.queue)
 }
 
 impl Jobs {
@@ -102,7 +51,7 @@ impl Jobs {
             clock,
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
-            turns: Mutex::default(),
+            queue_locks: Mutex::default(),
             jobs: Mutex::default(),
         }
     }
@@ -126,7 +75,7 @@ impl Jobs {
     /// Runs `work` while nothing else uses the dead letters of the queue. Dropping the future triggers `stop`.
     ///
     /// The work is a task, so that it can still return its messages when the browser has left.
-    pub(super) async fn in_turn<T: Send + 'static>(
+    pub(super) async fn run_exclusive<T: Send + 'static>(
         &self,
         status: &QueueStatus,
         stop: CancellationToken,
@@ -146,10 +95,10 @@ impl Jobs {
         work: impl Future<Output = Result<T>> + Send + 'static,
         finish: impl FnOnce(Result<T>) -> R + Send + 'static,
     ) -> JoinHandle<R> {
-        let turn = Arc::clone(self.turns.lock().entry(place(status).to_owned()).or_default());
+        let queue_lock = Arc::clone(self.queue_locks.lock().entry(lock_name(status).to_owned()).or_default());
         self.tasks.spawn(async move {
-            match stop.run_until_cancelled(turn.lock()).await {
-                Some(_turn) => finish(work.await),
+            match stop.run_until_cancelled(queue_lock.lock()).await {
+                Some(_guard) => finish(work.await),
                 None => finish(Err(Error::new(ErrorKind::Refused, "wait for dead letters").with_message(
                     "the dashboard action was stopped before it started, so nothing was changed",
                 ))),
@@ -172,8 +121,9 @@ impl Jobs {
         let letters = letters
             .until(job.stop.clone().cancelled_owned())
             .on_progress(move |summary| _ = reporter.send_replace(*summary));
-        let plan =
-            self.in_turn(&job.status, job.stop.clone(), async move { letters.plan(action).await }).await?;
+        let plan = self
+            .run_exclusive(&job.status, job.stop.clone(), async move { letters.plan(action).await })
+            .await?;
         progress.send_replace(Summary::default());
         let (breakdown, caveats) = (plan.breakdown().clone(), plan.caveats());
         let job = Job { scope: plan.scope().clone(), ..job };
@@ -244,13 +194,17 @@ impl Jobs {
     pub(super) fn find(&self, id: &str) -> Option<Arc<Job>> {
         let (mut jobs, now) = (self.jobs.lock(), self.clock.now());
         jobs.retain(|job| {
-            now < after(job.planned_at, CONFIRMATION_LIMIT) || !matches!(*job.stage(), Stage::Planned(_))
+            now < after(job.planned_at, CONFIRMATION_TIMEOUT) || !matches!(*job.stage(), Stage::Planned(_))
         });
         jobs.iter().find(|job| job.id == id).cloned()
     }
 
     pub(super) fn running_on(&self, status: &QueueStatus) -> Option<Arc<Job>> {
-        self.jobs.lock().iter().find(|job| place(&job.status) == place(status) && job.is_running()).cloned()
+        self.jobs
+            .lock()
+            .iter()
+            .find(|job| lock_name(&job.status) == lock_name(status) && job.is_running())
+            .cloned()
     }
 
     /// Starts a job. Does nothing if it was started before, as by a double click.
@@ -298,6 +252,38 @@ impl Drop for Jobs {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Task {
+    Redrive,
+    /// Redrives one dead letter with changes.
+    Edit,
+    Purge,
+    RunNow,
+    Delete,
+    Empty,
+    DeleteQueue,
+}
+
+/// A task, from its question to its result.
+pub(super) struct Job {
+    /// Random, so that no other site can confirm the job.
+    id: String,
+    pub(super) task: Task,
+    pub(super) selection: Selection,
+    pub(super) planned: Summary,
+    /// Only for dead letters.
+    pub(super) breakdown: Option<Breakdown>,
+    pub(super) caveats: Vec<String>,
+    pub(super) scope: Scope,
+    /// The changes of an edit.
+    pub(super) preview: Option<Preview>,
+    pub(super) progress: watch::Receiver<Summary>,
+    pub(super) stop: CancellationToken,
+    status: QueueStatus,
+    planned_at: Instant,
+    stage: Mutex<Stage>,
+}
+
 impl Job {
     pub(super) fn stage(&self) -> MutexGuard<'_, Stage> {
         self.stage.lock()
@@ -312,7 +298,30 @@ impl Job {
     }
 }
 
-// JOINED: The pages of a job: its question, its progress and its result.
+/// The changes of an edit, for its confirmation.
+#[derive(Template)]
+#[template(path = "preview.html")]
+pub(super) struct Preview {
+    /// The name of each header, and its value before and after.
+    pub(super) headers: Vec<(String, [Option<String>; 2])>,
+    /// `None` if the body stays as it is.
+    pub(super) body: Option<Body>,
+}
+
+pub(super) enum Stage {
+    Planned(Work),
+    Running,
+    Ended(Result<Summary>),
+}
+
+pub(super) enum Work {
+    Letters(Box<Plan>),
+    Live(Box<live::Plan>),
+}
+
+fn lock_name(status: &QueueStatus) -> &str {
+    status.dead_letter_queue.as_ref().unwrap_or(&status.queue)
+}
 
 #[derive(Deserialize)]
 pub(super) struct JobId {
@@ -339,7 +348,7 @@ struct JobPage {
 #[template(path = "job_state.html")]
 struct JobState {
     job: Arc<Job>,
-    words: Words,
+    words: Labels,
     planned: Summary,
     step: Step,
 }
@@ -350,7 +359,7 @@ struct JobState {
 struct LostJob;
 
 /// The texts of a task.
-struct Words {
+struct Labels {
     verb: &'static str,
     participle: &'static str,
     thing: &'static str,
@@ -358,7 +367,7 @@ struct Words {
     deletes: bool,
 }
 
-impl Words {
+impl Labels {
     fn of(task: Task) -> Self {
         let (verb, participle) = match task {
             Task::Redrive | Task::Edit => ("Redrive", "redriven"),
@@ -419,7 +428,7 @@ impl JobState {
             }
             Stage::Ended(Err(error)) => Step::Interrupted(Chain(error).to_string()),
         };
-        Self { job: Arc::clone(job), words: Words::of(job.task), planned: job.planned, step }
+        Self { job: Arc::clone(job), words: Labels::of(job.task), planned: job.planned, step }
     }
 
     fn things(&self, count: u64) -> String {
@@ -484,12 +493,12 @@ pub(super) fn plan(task: Task) -> MethodRouter<Arc<App>> {
     post(move |State(app): State<Arc<App>>, Query(selection): Query<Selection>| async move {
         let is_for_letters = matches!(task, Task::Redrive | Task::Purge);
         // A condition that a task would ignore must not select all.
-        let is_foreign = match task {
+        let has_unsupported_filter = match task {
             Task::Empty | Task::DeleteQueue => selection.has_filter(),
             _ if is_for_letters => selection.list.is_some() || selection.place.is_some(),
             _ => selection.has_filter_for_letters(),
         };
-        if is_foreign {
+        if has_unsupported_filter {
             return Err(app.problem(
                 StatusCode::BAD_REQUEST,
                 "The selection is invalid",
@@ -570,6 +579,3 @@ pub(super) async fn stop(State(app): State<Arc<App>>, Query(id): Query<JobId>) -
     job.stop.cancel();
     Ok(show(&job))
 }
-
-
-

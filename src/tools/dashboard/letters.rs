@@ -1,31 +1,28 @@
 //! The pages that read dead letters: those of a queue, and a single one.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
-use std::collections::BTreeMap;
 
 use askama::Template;
 use axum::extract::{Query, State};
-use axum::http::StatusCode;
-use tokio_util::sync::CancellationToken;
 
+use super::groups::Groups;
 use super::message::MessagePage;
-use super::{Failure, Frame, Page, render, App, jobs};
 use super::queues::Cards;
-use super::selection::{Selection, ROWS};
+use super::selection::{ROWS, Selection};
 use super::text::{self, ago, number, start};
+use super::{App, Frame, Page, jobs, render};
 use crate::broker::Broker;
 use crate::codec::queue::dead_letter_queue;
+use crate::error::text::cut;
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::DeadLetter;
-use crate::tools::conditions::{kind_of, fingerprint, time_of_death};
-use crate::tools::dead_letters::{Breakdown, CauseGroup, DeadLetters, Summary, Tally};
+use crate::tools::conditions::{fingerprint, kind_of, time_of_death};
+use crate::tools::dead_letters::{DeadLetters, Summary, Tally};
 use crate::tools::overview::QueueStatus;
-use crate::error::text::cut;
-
-
 
 /// The number of dead letters that a page reads, unless the user asks for all.
 const SAMPLE: usize = 10_000;
@@ -33,11 +30,8 @@ const SAMPLE: usize = 10_000;
 /// The same on RabbitMQ and SQS, which can show a message only by delivering it, and for custom drivers, which may have to.
 const DELIVERED_SAMPLE: usize = 1_000;
 
-/// The number of groups on a page.
-const GROUPS: usize = 20;
-
-/// The number of kinds that are shown for one group.
-const KINDS: usize = 10;
+/// The bytes of an id that count for the order.
+const ID_BYTES: usize = 40;
 
 #[derive(Template)]
 #[template(path = "queue.html")]
@@ -69,34 +63,6 @@ struct Found {
     next: Option<String>,
 }
 
-/// A table of the largest groups.
-#[derive(Template)]
-#[template(path = "groups.html")]
-pub(super) struct Groups {
-    rows: Vec<GroupRow>,
-    has_kinds: bool,
-    total: u64,
-    /// Describes the groups that are left out.
-    more: Option<String>,
-}
-
-struct GroupRow {
-    url: Option<String>,
-    cause: String,
-    error: String,
-    kinds: Vec<KindCount>,
-    /// The number of dead letters that `kinds` does not count.
-    others: u64,
-    count: u64,
-    last: String,
-}
-
-struct KindCount {
-    url: Option<String>,
-    kind: String,
-    count: u64,
-}
-
 struct Row {
     /// Selects only this dead letter.
     only: Selection,
@@ -110,34 +76,21 @@ struct Row {
     age: String,
 }
 
-impl App {
-    /// Returns the first selected dead letter.
-    pub(super) async fn dead_letter(&self, selection: &Selection) -> Result<Message, Failure> {
-        let read = |letters: DeadLetters| async move {
-            let mut first = None;
-            let keep = |message| {
-                first = Some(message);
-                ControlFlow::Break(())
-            };
-            letters.scan(keep).await.map(|_| first)
-        };
-        let message = self.look(&self.idle_status(selection).await?, selection, read).await;
-        message.map_err(|error| self.failure(&error))?.ok_or_else(|| {
-            let text = "It was redriven or deleted, or another consumer is holding it.";
-            self.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
-        })
-    }
-
-    /// Reads dead letters, until the request ends.
-    async fn look<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
-        &self,
-        status: &QueueStatus,
-        selection: &Selection,
-        read: impl FnOnce(DeadLetters) -> F,
-    ) -> Result<T> {
-        let stop: CancellationToken = self.jobs.stop_signal();
-        let work = read(selection.letters(&self.overview).until(stop.clone().cancelled_owned()));
-        self.jobs.in_turn(status, stop, work).await
+impl Row {
+    fn new(message: &Message, all: &Selection, now: SystemTime) -> Self {
+        let letter = DeadLetter::of(message);
+        let letter = letter.as_ref();
+        Self {
+            only: all.only(message),
+            id: text::id(message, 60),
+            key: start(&message.key().unwrap_or_default(), 60),
+            priority: message.priority(),
+            kind: start(kind_of(message, letter).unwrap_or_default(), 60),
+            cause: start(letter.map_or("unknown cause", |letter| letter.cause.code()), 128),
+            error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),
+            attempts: letter.map_or("–".into(), |letter| letter.attempts.to_string()),
+            age: ago(letter.map(|letter| letter.at), now),
+        }
     }
 }
 
@@ -146,7 +99,8 @@ pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Que
     // An id is looked up in all groups, also after a click on one.
     selection.kind.take_if(|_| !selection.id.is_empty());
     let status = app.status(&selection).await?;
-    let (job, outage) = (app.jobs.running_on(&status), app.last_board(|board, now| board.outage(now)).await);
+    let (job, outage) =
+        (app.jobs.running_on(&status), app.last_snapshot(|snapshot, now| snapshot.outage(now)).await);
     let found = match (&job, outage) {
         (Some(_), _) => {
             Err("Dead letters cannot be shown while an action is running on this queue.".to_owned())
@@ -157,7 +111,7 @@ pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Que
             _ => Chain(&error).to_string(),
         }),
     };
-    let cards = app.last_board(|board, now| Cards::of_queue(board, &selection, now)).await;
+    let cards = app.last_snapshot(|snapshot, now| Cards::of_queue(snapshot, &selection, now)).await;
     Ok(render(&QueuePage {
         frame: app.frame(),
         cards,
@@ -202,7 +156,8 @@ async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<
         let summary = letters.scan(note).await?;
         Ok((tally.finish(summary), pager.finish()))
     };
-    let (breakdown, Paged { rows, range, previous, next }) = app.look(status, selection, read).await?;
+    let (breakdown, Paged { rows, range, previous, next }) =
+        app.read_letters(status, selection, read).await?;
     Ok(Found {
         summary: breakdown.summary,
         has_kinds: breakdown.groups.iter().any(|group| !group.kinds.is_empty()),
@@ -233,79 +188,11 @@ pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<
     Ok(render(&MessagePage::new(&app, &selection.of_list(None), selection.whole, message, facts).await))
 }
 
-impl Row {
-    fn new(message: &Message, all: &Selection, now: SystemTime) -> Self {
-        let letter = DeadLetter::of(message);
-        let letter = letter.as_ref();
-        Self {
-            only: all.only(message),
-            id: text::id(message, 60),
-            key: start(&message.key().unwrap_or_default(), 60),
-            priority: message.priority(),
-            kind: start(kind_of(message, letter).unwrap_or_default(), 60),
-            cause: start(letter.map_or("unknown cause", |letter| letter.cause.code()), 128),
-            error: start(letter.and_then(|letter| letter.cause.detail()).unwrap_or_default(), 160),
-            attempts: letter.map_or("–".into(), |letter| letter.attempts.to_string()),
-            age: ago(letter.map(|letter| letter.at), now),
-        }
-    }
-}
-
-impl Groups {
-    /// With a selection, each group leads to its dead letters, and so does each kind in it.
-    pub(super) fn new(
-        Breakdown { groups, summary }: &Breakdown,
-        selection: Option<&Selection>,
-        now: SystemTime,
-    ) -> Self {
-        let select = |group: &CauseGroup| {
-            selection.filter(|_| !group.is_rest).map(|selection| selection.in_group(group))
-        };
-        let kind = |group: &CauseGroup, (kind, count): &(String, u64)| KindCount {
-            url: select(group).map(|group| Selection { message_kind: kind.clone(), ..group }.url("queue")),
-            kind: start(kind, 60),
-            count: *count,
-        };
-        let row = |group: &CauseGroup| GroupRow {
-            url: select(group).map(|group| group.url("queue")),
-            cause: group
-                .cause
-                .as_deref()
-                .unwrap_or(if group.is_rest { "other causes" } else { "unknown cause" })
-                .into(),
-            error: if group.is_rest {
-                "other errors".into()
-            } else {
-                start(group.error.as_deref().unwrap_or_default(), 300)
-            },
-            kinds: group.kinds.iter().take(KINDS).map(|entry| kind(group, entry)).collect(),
-            others: group.count - group.kinds.iter().take(KINDS).map(|(_, count)| count).sum::<u64>(),
-            count: group.count,
-            last: ago(group.last_at, now),
-        };
-        let (shown, others) = groups.split_at(groups.len().min(GROUPS));
-        let more = (!others.is_empty()).then(|| {
-            let count = text::letters(others.iter().map(|group| group.count).sum());
-            format!("Not shown: {count} in smaller groups. Search by cause or error to see them.")
-        });
-        let has_kinds = shown.iter().any(|group| !group.kinds.is_empty());
-        Self { rows: shown.iter().map(row).collect(), has_kinds, total: summary.done, more }
-    }
-}
-
-// JOINED: Cuts one page out of the dead letters of a scan. Does no I/O.
-// JOINED:
-// JOINED: Each page is a new scan. Between two of them, the queue can change its order, and gain or lose dead letters. So the order
-// JOINED: depends only on the dead letters themselves, and a page starts at a place in it instead of at a number.
-
-/// The bytes of an id that count for the order.
-const ID_BYTES: usize = 40;
-
 pub(super) struct Pager<T> {
     selection: Selection,
-    /// The rows from the place of the selection on, up to the first one of the next page. The number tells twins apart.
+    /// The rows from the cursor of the selection on, up to the first one of the next page. The number tells twins apart.
     kept: BTreeMap<(String, u64), T>,
-    /// The number of dead letters before that place.
+    /// The number of dead letters before that cursor.
     earlier: u64,
     seen: u64,
 }
@@ -324,13 +211,13 @@ impl<T> Pager<T> {
     }
 
     pub(super) fn add(&mut self, message: &Message, row: impl FnOnce() -> T) {
-        let (Selection { from, skip, oldest_first, .. }, place) = (&self.selection, place(message));
+        let (Selection { from, skip, oldest_first, .. }, cursor) = (&self.selection, cursor(message));
         self.seen += 1;
-        if !from.is_empty() && if *oldest_first { place < *from } else { place > *from } {
+        if !from.is_empty() && if *oldest_first { cursor < *from } else { cursor > *from } {
             self.earlier += 1;
             return;
         }
-        self.kept.insert((place, self.seen), row());
+        self.kept.insert((cursor, self.seen), row());
         if self.kept.len() as u64 > skip.saturating_add(ROWS + 1) {
             if *oldest_first {
                 self.kept.pop_last()
@@ -342,15 +229,15 @@ impl<T> Pager<T> {
 
     pub(super) fn finish(self) -> Paged<T> {
         let Self { selection, kept, earlier, seen } = self;
-        let mut kept = Vec::from_iter(kept.into_iter().map(|((place, _), row)| (place, row)));
+        let mut kept = Vec::from_iter(kept.into_iter().map(|((cursor, _), row)| (cursor, row)));
         if !selection.oldest_first {
             kept.reverse();
         }
         let url = |from, skip| Selection { from, skip, ..selection.clone() }.url("queue");
         let has_more = kept.len() as u64 > selection.skip.saturating_add(ROWS);
-        let next = kept.pop_if(|_| has_more).map(|(place, _)| {
-            let shown_twins = kept.iter().filter(|(other, _)| *other == place).count();
-            url(place, shown_twins as u64)
+        let next = kept.pop_if(|_| has_more).map(|(cursor, _)| {
+            let shown_duplicates = kept.iter().filter(|(other, _)| *other == cursor).count();
+            url(cursor, shown_duplicates as u64)
         });
         let skipped = selection.skip.min(kept.len() as u64);
         let (before, end) = (earlier + skipped, earlier + kept.len() as u64);
@@ -364,7 +251,7 @@ impl<T> Pager<T> {
 }
 
 /// Returns a text that sorts by the time, and within its second by the id. A shorter id comes first, as a smaller number does.
-fn place(message: &Message) -> String {
+fn cursor(message: &Message) -> String {
     let seconds = time_of_death(message)
         .and_then(|at| at.duration_since(UNIX_EPOCH).ok())
         .unwrap_or_default()
@@ -372,6 +259,3 @@ fn place(message: &Message) -> String {
     let id = cut(message.id(), ID_BYTES);
     format!("{seconds:016x}{:02x}{id}{:016x}", id.len(), fingerprint(message))
 }
-
-
-

@@ -4,18 +4,16 @@ use std::borrow::Cow;
 
 use askama::Template;
 
-use super::{App, Frame};
 use super::selection::Selection;
 use super::text::{self, Body, number, start};
-use crate::codec::charset::readable_body;
-use crate::codec::compression::MAX_BYTES;
-use crate::message::Message;
-use crate::codec::SchemaId;
-use crate::error::{Chain, Result};
+use super::{App, Frame};
 #[cfg(feature = "confluent-avro")]
 use crate::codec::RecordViewer;
-
-
+use crate::codec::SchemaId;
+use crate::codec::charset::readable_body;
+use crate::codec::compression::MAX_BYTES;
+use crate::error::{Chain, Result};
+use crate::message::Message;
 
 /// The limits for the shown headers: their number, and the length of each name and value.
 const MAX_HEADERS: usize = 50;
@@ -98,8 +96,6 @@ impl MessagePage {
     }
 }
 
-// JOINED: Decodes the messages whose schemas are in a schema registry.
-
 #[derive(Clone, Default)]
 pub(super) struct Records {
     #[cfg(feature = "confluent-avro")]
@@ -148,6 +144,3 @@ impl Decoded {
         }
     }
 }
-
-
-

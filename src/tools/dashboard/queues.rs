@@ -2,23 +2,19 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::{Instant, Duration};
+use std::time::{Duration, Instant};
 
 use askama::Template;
 use axum::extract::{Query, State};
 use axum::response::Response;
 
-use super::{App, Frame, render};
 use super::selection::{List, Selection};
 use super::text::{self, number};
+use super::{App, Frame, render};
 use crate::error::text::age;
 use crate::error::{Chain, Escaped};
-use crate::tools::overview::monitor::{Board, Fault};
-use crate::tools::overview::{Count, Counts, Flow, History, QueueStatus, Verdict, HISTORY, StuckReason};
-
-
-
-type Number = fn(&Counts) -> Count;
+use crate::tools::overview::monitor::{Fault, Snapshot};
+use crate::tools::overview::{Count, Counts, Flow, HISTORY, History, QueueStatus, StuckReason, Verdict};
 
 /// The label, the style and the source of each number.
 const NUMBERS: [(&str, &str, Number); 4] = [
@@ -29,6 +25,16 @@ const NUMBERS: [(&str, &str, Number); 4] = [
 ];
 
 const UNKNOWN: &str = "?";
+
+/// The time that a chart shows at least.
+const SHORTEST_SPAN: Duration = Duration::from_secs(30);
+
+/// A line is broken if no page has asked for counts for this time.
+const LONGEST_GAP: Duration = Duration::from_secs(90);
+
+const MAX_POINTS: usize = 120;
+
+type Number = fn(&Counts) -> Count;
 
 /// The numbers of one history, with their charts.
 #[derive(Template)]
@@ -97,21 +103,21 @@ struct OverviewPage {
 }
 
 pub(super) async fn overview(State(app): State<Arc<App>>) -> Response {
-    let queues = app.board(|board, now| Queues::new(&app, board, now)).await;
+    let queues = app.snapshot(|snapshot, now| Queues::new(&app, snapshot, now)).await;
     render(&OverviewPage { frame: app.frame(), queues })
 }
 
 pub(super) async fn overview_live(State(app): State<Arc<App>>) -> Response {
-    render(&app.board(|board, now| Queues::new(&app, board, now)).await)
+    render(&app.snapshot(|snapshot, now| Queues::new(&app, snapshot, now)).await)
 }
 
 pub(super) async fn queue_live(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Response {
-    render(&app.board(|board, now| Cards::of_queue(board, &selection, now)).await)
+    render(&app.snapshot(|snapshot, now| Cards::of_queue(snapshot, &selection, now)).await)
 }
 
 impl Queues {
-    fn new(app: &App, board: &Board, now: Instant) -> Self {
-        let fault = board.fault(now);
+    fn new(app: &App, snapshot: &Snapshot, now: Instant) -> Self {
+        let fault = snapshot.fault(now);
         let listable = app.frame().lists;
         let row = |status: &QueueStatus| {
             let counts = status.counts.as_ref().ok().filter(|_| fault.is_none());
@@ -132,7 +138,7 @@ impl Queues {
                 trend: counts.and(status.trend).and_then(text::trend),
                 remark: counts.and(status.remark()),
                 oldest: counts.and_then(oldest).unwrap_or(UNKNOWN.into()),
-                chart: Chart::new(board.history(status), NUMBERS[0].2, now),
+                chart: Chart::new(snapshot.history(status), NUMBERS[0].2, now),
                 error: status
                     .counts
                     .as_ref()
@@ -142,14 +148,14 @@ impl Queues {
                 job: app.jobs.running_on(status).map(|job| job.url("job")),
             }
         };
-        let mut rows: Vec<_> = board.queues.iter().map(row).collect();
+        let mut rows: Vec<_> = snapshot.queues.iter().map(row).collect();
         rows.sort_by_key(|Row { verdict, is_measuring, is_busy, .. }| {
             let is_stuck = matches!(verdict, Verdict::Stuck(_));
             Reverse((is_stuck, verdict.is_warning(), *is_measuring, *is_measuring && *is_busy))
         });
         let warnings = rows.iter().filter(|row| row.verdict.is_warning()).count() as u64;
         let uncounted = rows.iter().filter(|row| row.error.is_some()).count();
-        let mut cards = Cards::new(board, &board.totals, fault, now);
+        let mut cards = Cards::new(snapshot, &snapshot.totals, fault, now);
         let measuring = rows.iter().filter(|row| row.is_measuring).count() as u64;
         cards.measuring = (measuring > 0).then(|| text::several(measuring, "queue"));
         Self { rows, uncounted, warnings, cards }
@@ -157,15 +163,15 @@ impl Queues {
 }
 
 impl Cards {
-    pub(super) fn of_queue(board: &Board, selection: &Selection, now: Instant) -> Self {
-        let Some(status) = board.find(&selection.name, selection.group()) else {
+    pub(super) fn of_queue(snapshot: &Snapshot, selection: &Selection, now: Instant) -> Self {
+        let Some(status) = snapshot.find(&selection.name, selection.group()) else {
             let gone = Fault { title: "The queue no longer exists", text: "It was deleted.".into() };
-            return Self::new(board, &History::new(), board.fault(now).or(Some(gone)), now);
+            return Self::new(snapshot, &History::new(), snapshot.fault(now).or(Some(gone)), now);
         };
         let error = status.counts.as_ref().err();
         let own = error
             .map(|error| Fault { title: "This queue cannot be counted", text: Chain(error).to_string() });
-        let mut cards = Self::new(board, board.history(status), board.fault(now).or(own), now);
+        let mut cards = Self::new(snapshot, snapshot.history(status), snapshot.fault(now).or(own), now);
         if let (Ok(counts), None) = (&status.counts, &cards.fault) {
             cards.measuring = status.is_measuring.then(|| "this queue".into());
             cards.warning = advice(status.verdict);
@@ -189,8 +195,8 @@ impl Cards {
         cards
     }
 
-    fn new(board: &Board, history: &History, fault: Option<Fault>, now: Instant) -> Self {
-        let none = board.queues.is_empty().then(Counts::default);
+    fn new(snapshot: &Snapshot, history: &History, fault: Option<Fault>, now: Instant) -> Self {
+        let none = snapshot.queues.is_empty().then(Counts::default);
         let counts = history.back().and_then(|(_, counts)| *counts).or(none).filter(|_| fault.is_none());
         let card = |(cell, (.., number)): (Cell, (_, _, Number))| {
             let chart = Chart::new(history, number, now);
@@ -201,7 +207,7 @@ impl Cards {
             };
             Card { cell, chart, caption }
         };
-        let counted = board.counted_at.map(|time| now - time).filter(|elapsed| elapsed.as_secs() >= 5);
+        let counted = snapshot.counted_at.map(|time| now - time).filter(|elapsed| elapsed.as_secs() >= 5);
         let counted = counted.map(|elapsed| format!("Last counted {} ago.", age(elapsed)));
         let oldest = counts
             .and_then(|counts| counts.oldest_unfinished.max(counts.oldest_retry))
@@ -251,16 +257,6 @@ fn describe_flow(status: &QueueStatus) -> String {
     }
 }
 
-// JOINED: Draws one number of a history as the paths of an SVG image, 100 units wide and 30 high. Does no I/O.
-
-/// The time that a chart shows at least.
-const SHORTEST_SPAN: Duration = Duration::from_secs(30);
-
-/// A line is broken if no page has asked for counts for this time.
-const LONGEST_GAP: Duration = Duration::from_secs(90);
-
-const MAX_POINTS: usize = 120;
-
 #[derive(Default)]
 pub(super) struct Chart {
     pub(super) line: String,
@@ -302,12 +298,6 @@ impl Chart {
         self.area += &format!("M{path}{:.1},30 {:.1},30Z", x(*last), x(*first));
     }
 }
-
-
-
-
-
-// JOINED: Explains a verdict to the person on call.
 
 /// Returns the title and the next step, if the verdict is a warning.
 pub(super) fn advice(verdict: Verdict) -> Option<(String, &'static str)> {
@@ -365,5 +355,3 @@ fn an_unknown_count_breaks_the_line() {
     let chart = Chart::new(&history, Counts::ready, start + Duration::from_secs(100));
     assert_eq!((&*chart.line, chart.peak), ("M0.0,29.0 25.0,2.0 h0M100.0,15.5 h0", 8));
 }
-
-

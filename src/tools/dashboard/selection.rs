@@ -298,13 +298,13 @@ impl Selection {
         let (filters, skip) = (self.filter_fields(), self.skip.to_string());
         let flag = |is_set| if is_set { "true" } else { "" };
         let has_group = self.kind.is_some() && parameter != "kind";
-        let twin = self.place.filter(|_| parameter != "letter").map(|place| place.to_string());
+        let position = self.place.filter(|_| parameter != "letter").map(|place| place.to_string());
         let place: [(&str, &str); 5] = [
             ("name", &self.name),
             ("group", &self.group),
             ("list", self.list_name()),
             ("label", if has_group { &self.label } else { "" }),
-            ("place", twin.as_deref().unwrap_or_default()),
+            ("place", position.as_deref().unwrap_or_default()),
         ];
         let view: [(&str, &str); 5] = [
             ("from", &self.from),

@@ -8,19 +8,17 @@ use askama::Template;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 
-use super::{App, Frame, Page, render};
 use super::message::MessagePage;
 use super::queues::Cards;
 use super::selection::{List, ROWS, Selection};
 use super::text::{self, number, start};
+use super::{App, Frame, Page, render};
 use crate::codec::SchemaId;
 use crate::codec::charset::readable_body;
 use crate::error::text::age;
 use crate::error::{Chain, ErrorKind, Result};
 use crate::message::Message;
 use crate::tools::live::WaitingMessage;
-
-
 
 /// The size of the messages at which a page ends early, so that it loads in time.
 const MAX_BYTES: usize = 16 << 20;
@@ -75,14 +73,14 @@ struct Row {
 pub(super) async fn list(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
     selection.list = selection.list.or(Some(List::Ready));
     app.status(&selection).await?;
-    let found = match app.last_board(|board, now| board.outage(now)).await {
+    let found = match app.last_snapshot(|snapshot, now| snapshot.outage(now)).await {
         Some(_) => Err("The messages cannot be read while the broker is unreachable.".to_owned()),
         None => find(&app, &selection).await.map_err(|error| match (error.kind(), error.message()) {
             (ErrorKind::Unsupported, Some(reason)) => format!("The messages cannot be listed: {reason}."),
             _ => Chain(&error).to_string(),
         }),
     };
-    let cards = app.last_board(|board, now| Cards::of_queue(board, &selection, now)).await;
+    let cards = app.last_snapshot(|snapshot, now| Cards::of_queue(snapshot, &selection, now)).await;
     Ok(render(&WaitingPage { frame: app.frame(), selection, cards, found }))
 }
 
@@ -143,8 +141,8 @@ pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query
     ];
     let all =
         selection.of_list(selection.list.or(Some(if *is_delayed { List::Delayed } else { List::Ready })));
-    let twin = Selection { place: Some(*place), ..all };
-    Ok(render(&MessagePage::new(&app, &twin, selection.whole, message, facts).await))
+    let only = Selection { place: Some(*place), ..all };
+    Ok(render(&MessagePage::new(&app, &only, selection.whole, message, facts).await))
 }
 
 fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTime) -> String {

@@ -11,14 +11,17 @@ use crate::source::{Cause, DeadLetter};
 use crate::tools::conditions::kind_of;
 use crate::tools::error_patterns::{merge, pattern, without_positions};
 
-
-
 /// The number of errors with the same [`pattern`] that are counted separately.
 const MAX_VARIANTS: usize = 4;
 
 /// The number of patterns from which further errors are counted by their cause only. From twice as many on, all further
 /// dead letters share one group.
 const MAX_PATTERNS: usize = 1_000;
+
+/// The number of kinds that are counted in one group, and in all groups together.
+const MAX_IN_GROUP: usize = 100;
+
+const MAX_IN_ALL: usize = 10_000;
 
 /// The selected dead letters, counted by their cause and their last error.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,17 +137,11 @@ impl Tally {
                 false => variants,
             };
         let mut groups: Vec<_> = self.patterns.into_values().flat_map(choose).collect();
-        groups.iter_mut().for_each(|group| sort(&mut group.kinds));
+        groups.iter_mut().for_each(|group| sort_kinds(&mut group.kinds));
         groups.sort_by_cached_key(|group| (Reverse(group.count), group.cause.clone(), group.error.clone()));
         Breakdown { groups, summary }
     }
 }
-
-// JOINED: Counts the kinds of dead letters in bounded memory. Does no I/O.
-
-/// The number of kinds that are counted in one group, and in all groups together.
-const MAX_IN_GROUP: usize = 100;
-const MAX_IN_ALL: usize = 10_000;
 
 /// The number of entries in the lists of all groups.
 #[derive(Default)]
@@ -163,9 +160,6 @@ impl KindCounter {
     }
 }
 
-pub(super) fn sort(kinds: &mut [(String, u64)]) {
+pub(super) fn sort_kinds(kinds: &mut [(String, u64)]) {
     kinds.sort_by(|(a, of_a), (b, of_b)| (Reverse(of_a), a).cmp(&(Reverse(of_b), b)));
 }
-
-
-

@@ -5,13 +5,12 @@
 
 use std::collections::HashMap;
 
-use super::{DeadLetters, Location, Summary};
+use super::{DeadLetters, Summary};
 use crate::broker::ListedQueue;
+use crate::broker::backend::{Count, Presence, Report};
 use crate::codec::queue::dead_letter_queue;
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::source::SourceOptions;
-use crate::broker::backend::{Count, Presence, Report};
-
 
 /// A dead-letter queue, and the options for reading it.
 pub(in crate::tools) struct Location {
@@ -21,6 +20,29 @@ pub(in crate::tools) struct Location {
     pub(super) may_be_shared: bool,
     /// True if only the management API has shown the queue.
     pub(in crate::tools) is_behind_exchange: bool,
+}
+
+/// The content of a dead-letter queue.
+#[derive(Clone, Copy, Default)]
+pub(in crate::tools) struct Depth {
+    /// The dead letters of which the broker knows.
+    pub(super) known: u64,
+    /// The same number, unless further dead letters may exist.
+    pub(in crate::tools) count: Count,
+    /// True if the count can lack dead letters that are ready, so that it must not end a run.
+    pub(super) lags: bool,
+    /// True if another consumer may hold dead letters that the connection cannot count.
+    has_other_consumer: bool,
+}
+
+impl Depth {
+    fn new(known: u64, lags: bool) -> Self {
+        Self { known, count: Count::new(known, lags), lags, has_other_consumer: false }
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        Summary { total: self.known, counted: self.count, ..Summary::default() }
+    }
 }
 
 impl DeadLetters {
@@ -80,73 +102,46 @@ impl DeadLetters {
             format!("queue \"{queue}\" does not exist, but a dead-letter exchange may lead to another queue");
         Error::new(ErrorKind::NotFound, "find queue").with_fix(cause, fix)
     }
-}
 
-// JOINED: Counts the dead letters of a queue, including those that another run holds.
-
-/// The content of a dead-letter queue.
-#[derive(Clone, Copy, Default)]
-pub(in crate::tools) struct Stock {
-    /// The dead letters of which the broker knows.
-    pub(super) known: u64,
-    /// The same number, unless further dead letters may exist.
-    pub(in crate::tools) count: Count,
-    /// True if the count can lack dead letters that are ready, so that it must not end a run.
-    pub(super) lags: bool,
-    /// True if another consumer may hold dead letters that the connection cannot count.
-    has_rival: bool,
-}
-
-impl Stock {
-    fn new(known: u64, lags: bool) -> Self {
-        Self { known, count: Count::new(known, lags), lags, has_rival: false }
-    }
-
-    pub(super) fn summary(&self) -> Summary {
-        Summary { total: self.known, counted: self.count, ..Summary::default() }
-    }
-}
-
-impl DeadLetters {
     /// Asks the management API only about another consumer. Otherwise, it may still report the previous command.
-    pub(super) async fn count_in(&self, location: &Location) -> Result<Stock> {
-        let stock = self.count_with(location, None).await?;
-        if stock.has_rival
+    pub(super) async fn count_in(&self, location: &Location) -> Result<Depth> {
+        let depth = self.count_with(location, None).await?;
+        if depth.has_other_consumer
             && let Some(report) = self.broker.report(&location.queue).await?
         {
             return self.count_with(location, Some(&report)).await;
         }
-        Ok(stock)
+        Ok(depth)
     }
 
     pub(in crate::tools) async fn count_with(
         &self,
         location: &Location,
         report: Option<&Report>,
-    ) -> Result<Stock> {
+    ) -> Result<Depth> {
         let Location { queue, options, .. } = location;
         if !self.broker.live_facts().has_partial_stats {
             let stats = self.broker.stats_with(queue, options).await?;
-            return Ok(Stock::new(stats.ready + stats.in_flight.unwrap_or(0), false));
+            return Ok(Depth::new(stats.ready + stats.in_flight.unwrap_or(0), false));
         }
         let survey = self.broker.survey(queue, options).await?;
         let ready = survey.stats.ready;
         if let Some(in_flight) = survey.stats.in_flight {
-            return Ok(Stock::new(ready + in_flight, survey.estimates.ready));
+            return Ok(Depth::new(ready + in_flight, survey.estimates.ready));
         }
-        let has_rival = survey.presence == Presence::Present;
+        let has_other_consumer = survey.presence == Presence::Present;
         let stats = report.and_then(|report| report.stats);
         let held = stats.and_then(|stats| stats.in_flight).unwrap_or(0);
-        if !has_rival && held == 0 {
-            return Ok(Stock::new(ready, false));
+        if !has_other_consumer && held == 0 {
+            return Ok(Depth::new(ready, false));
         }
         // Taking a dead letter does not change this sum, so it holds even if the report is older than the other run.
         let reported = stats.map(|stats| stats.ready + held).filter(|total| *total >= ready.max(1));
-        Ok(Stock {
+        Ok(Depth {
             known: reported.unwrap_or(ready),
             count: Count::new(reported, true),
             lags: false,
-            has_rival,
+            has_other_consumer,
         })
     }
 
@@ -154,13 +149,13 @@ impl DeadLetters {
     pub(super) async fn conclude(
         &self,
         location: &Location,
-        start: Stock,
+        start: Depth,
         mut summary: Summary,
         remaining: u64,
     ) -> Result<Summary> {
-        if start.has_rival {
+        if start.has_other_consumer {
             let now = self.count_with(location, None).await?;
-            if now.has_rival || now.known > remaining {
+            if now.has_other_consumer || now.known > remaining {
                 let counted = if summary.seen() < summary.total { summary.counted } else { Count::Unknown };
                 return Ok(Summary { ended_early: true, counted, ..summary });
             }
@@ -172,6 +167,3 @@ impl DeadLetters {
         Ok(Summary { counted: Count::Exact(summary.total), ..summary })
     }
 }
-
-
-

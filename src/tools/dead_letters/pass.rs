@@ -8,55 +8,60 @@
 //! priorities as it was. A copy or a newcomer that arrives ahead of unseen dead letters is in their way, and moves behind
 //! all priorities when it must make room for them.
 
+#[cfg(test)]
+#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
+mod tests;
+
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{join_all, try_join_all};
 
-use super::location::Stock;
+use super::location::Depth;
 use crate::broker::backend::LiveFacts;
 use crate::clock::{Clock, after, within};
 use crate::error::Result;
 use crate::message::Message;
+use crate::message::amqp::{Mark, Overtakers};
 use crate::source::{DeadLetter, Delivery, Health, MessageSource, Nack};
 use crate::tools::conditions::{fingerprint, time_of_death};
-use crate::message::amqp::{Mark, Overtakers};
-
-
 
 /// The limits for held dead letters.
 const MAX_HELD: usize = 1_000;
 const MAX_HELD_BYTES: usize = 32 << 20;
 const MAX_HELD_TIME: Duration = Duration::from_secs(600);
-const MAX_NEIGHBOURS: usize = 10_000;
+const MAX_PINNED: usize = 10_000;
 
 /// The number of newcomers without a priority after which a pass expects no overtaken dead letter beyond its count,
 /// unless it has seen priorities. Most queues have none, and each newcomer must be requeued.
 const MAX_PLAIN_NEWCOMERS: usize = 100;
 
 /// A pass ends early if no dead letter arrives for this time, because another consumer took the rest.
-const IDLE_LIMIT: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The same if only newcomers arrive. Many of them can be ahead of the rest, so it is longer.
-const CROWDED_LIMIT: Duration = Duration::from_secs(60);
+const NEWCOMERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Beyond its count, a pass ends if no earlier dead letter arrives for this time.
-const QUIET: Duration = Duration::from_secs(3);
+const LAG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time in which an overtaken dead letter arrives. The queue has it ready, so it is usually prefetched.
-const READY: Duration = Duration::from_millis(250);
+const OVERTAKEN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The causes of messages that the broker has dead-lettered. A copy would lack the origin that the broker has recorded.
 const CAUSES_OF_BROKERS: [&str; 6] =
     ["rejected", "expired", "maxlen", "delivery_limit", "max_receive_count", "unknown"];
+
+/// The margin for the time in a dead letter, which has whole seconds, and comes from the clock of another machine.
+pub(super) const SKEW: Duration = Duration::from_secs(60);
 
 struct Held {
     delivery: Delivery,
     fingerprint: u64,
     since: Instant,
     /// True if it has arrived ahead of dead letters that were in the queue before it.
-    is_in_the_way: bool,
+    blocks_unseen: bool,
 }
 
 pub(super) struct Pass<'a> {
@@ -67,8 +72,8 @@ pub(super) struct Pass<'a> {
     /// The dead letters that stay, oldest first, and their total size.
     held: VecDeque<Held>,
     held_bytes: usize,
-    neighbours: Vec<Delivery>,
-    neighbour_bytes: usize,
+    pinned: Vec<Delivery>,
+    pinned_bytes: usize,
     renewed_at: Instant,
     /// The number of copies at the end of the queue for each fingerprint, and how many have just arrived in a row.
     moved: HashMap<u64, u64>,
@@ -78,66 +83,66 @@ pub(super) struct Pass<'a> {
     /// True if the unseen dead letters cannot be reached.
     is_stuck: bool,
     /// Set while the pass must look beyond a count that lags.
-    overrun: Option<Overrun>,
+    lagging: Option<LaggingCount>,
     /// Set if the queue is sorted by priority.
     overtaking: Option<Overtaking>,
     /// True once no overtaken dead letter is to be expected beyond the count.
-    has_looked_beyond: bool,
+    has_checked_beyond_count: bool,
 }
 
 impl<'a> Pass<'a> {
     pub(super) fn new(
         source: &'a dyn MessageSource,
         clock: &'a dyn Clock,
-        stock: Stock,
+        depth: Depth,
         facts: LiveFacts,
         planned: Option<Arc<HashSet<u64>>>,
     ) -> Self {
         Self {
             source,
             clock,
-            total: stock.known,
-            unseen: stock.known,
+            total: depth.known,
+            unseen: depth.known,
             held: VecDeque::new(),
             held_bytes: 0,
-            neighbours: Vec::new(),
-            neighbour_bytes: 0,
+            pinned: Vec::new(),
+            pinned_bytes: 0,
             renewed_at: clock.now(),
             moved: HashMap::new(),
             repeats: 0,
             only_newcomers_since: None,
             is_stuck: false,
-            overrun: stock.lags.then(|| Overrun::new(clock.wall())),
+            lagging: depth.lags.then(|| LaggingCount::new(clock.wall())),
             overtaking: facts.sorts_by_priority.then(|| Overtaking::new(clock.wall(), planned)),
-            has_looked_beyond: false,
+            has_checked_beyond_count: false,
         }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        let has_doubts =
-            self.overtaking.as_ref().is_some_and(Overtaking::has_doubts) && !self.has_looked_beyond;
-        self.unseen == 0 && self.overrun.is_none() && !has_doubts
+        let has_uncertain =
+            self.overtaking.as_ref().is_some_and(Overtaking::has_uncertain) && !self.has_checked_beyond_count;
+        self.unseen == 0 && self.lagging.is_none() && !has_uncertain
     }
 
     /// Returns true for a dead letter that has arrived since the start.
     pub(super) fn is_newcomer(&self, message: &Message) -> bool {
         let overtaking = self.overtaking.as_ref();
         if self.unseen > 0 {
-            return !self.stands_for_twin(message)
+            return !self.replaces_duplicate(message)
                 && overtaking.is_some_and(|overtaking| overtaking.has_overtaken(message, self.clock.wall()));
         }
         self.moved.contains_key(&fingerprint(message))
-            || self.overrun.as_ref().is_some_and(|overrun| overrun.is_newcomer(message))
+            || self.lagging.as_ref().is_some_and(|lagging| lagging.is_newcomer(message))
             || overtaking.is_some_and(|overtaking| !overtaking.was_overtaken(message))
     }
 
     /// Returns true for a copy that must be counted, because an equal dead letter was taken for it, and was not.
-    fn stands_for_twin(&self, message: &Message) -> bool {
-        self.is_put_back(message) && !self.moved.contains_key(&fingerprint(message))
+    fn replaces_duplicate(&self, message: &Message) -> bool {
+        self.is_demoted(message) && !self.moved.contains_key(&fingerprint(message))
     }
 
-    fn is_put_back(&self, message: &Message) -> bool {
-        self.overtaking.as_ref().is_some_and(|pass| pass.put_back.is_on(message))
+    fn is_demoted(&self, message: &Message) -> bool {
+        self.overtaking.as_ref().is_some_and(|pass| pass.demoted.is_on(message))
     }
 
     fn is_redriven(&self, message: &Message) -> bool {
@@ -145,7 +150,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Keeps a newcomer in the queue, without counting it.
-    pub(super) fn skip(&mut self, delivery: Delivery, is_neighbour: bool) {
+    pub(super) fn skip(&mut self, delivery: Delivery, is_from_other_queue: bool) {
         if self.unseen == 0 {
             return self.skip_beyond_count(delivery);
         }
@@ -154,10 +159,10 @@ impl<'a> Pass<'a> {
         if self.is_redriven(&delivery.message) || self.note_repeat(fingerprint) {
             self.only_newcomers_since = None;
         } else {
-            self.is_stuck = self.time_among_newcomers() >= CROWDED_LIMIT;
+            self.is_stuck = self.time_among_newcomers() >= NEWCOMERS_TIMEOUT;
         }
-        if is_neighbour && !self.may_move_neighbour(&delivery.message) {
-            self.hold_neighbour(delivery);
+        if is_from_other_queue && !self.may_move_for_other_queue(&delivery.message) {
+            self.pin(delivery);
         } else {
             self.hold(delivery, fingerprint, true);
         }
@@ -167,21 +172,21 @@ impl<'a> Pass<'a> {
     fn skip_beyond_count(&mut self, delivery: Delivery) {
         let message = &delivery.message;
         let has_priorities = self.overtaking.as_ref().is_some_and(Overtaking::has_priorities);
-        let has_enough_plain = message.priority().is_none() && self.neighbours.len() >= MAX_PLAIN_NEWCOMERS;
-        self.has_looked_beyond |= self.is_put_back(message);
+        let has_enough_plain = message.priority().is_none() && self.pinned.len() >= MAX_PLAIN_NEWCOMERS;
+        self.has_checked_beyond_count |= self.is_demoted(message);
         // The number of the pass's own copies has a bound.
         if has_priorities && (self.is_redriven(message) || self.moved.contains_key(&fingerprint(message))) {
             self.only_newcomers_since = None;
         }
-        self.neighbour_bytes += message.size();
-        self.neighbours.push(delivery);
-        let has_waited = self.time_among_newcomers() >= QUIET;
+        self.pinned_bytes += message.size();
+        self.pinned.push(delivery);
+        let has_waited = self.time_among_newcomers() >= LAG_TIMEOUT;
         if has_waited {
-            self.overrun = None;
+            self.lagging = None;
         }
-        let gives_up = has_waited || self.is_full_of_neighbours();
-        self.has_looked_beyond |= !has_priorities && (gives_up || has_enough_plain);
-        self.is_stuck = has_priorities && gives_up || self.neighbours.len() >= MAX_NEIGHBOURS;
+        let gives_up = has_waited || self.is_pinning_full();
+        self.has_checked_beyond_count |= !has_priorities && (gives_up || has_enough_plain);
+        self.is_stuck = has_priorities && gives_up || self.pinned.len() >= MAX_PINNED;
     }
 
     /// Notes a newcomer, and returns the time for which nothing else has arrived.
@@ -191,10 +196,10 @@ impl<'a> Pass<'a> {
     }
 
     /// Notes that no further dead letter arrives. Returns true if that completes the pass.
-    pub(super) fn run_dry(&mut self) -> bool {
+    pub(super) fn note_idle(&mut self) -> bool {
         if !self.is_stuck && self.source.health() == Health::Ready {
-            self.overrun = None;
-            self.has_looked_beyond = true;
+            self.lagging = None;
+            self.has_checked_beyond_count = true;
         }
         self.is_complete()
     }
@@ -205,11 +210,11 @@ impl<'a> Pass<'a> {
             return Ok(None);
         }
         // Dead letters that stay must return before their leases end.
-        let lease = self.source.capabilities().lease.filter(|_| self.held.len() + self.neighbours.len() > 0);
+        let lease = self.source.capabilities().lease.filter(|_| self.held.len() + self.pinned.len() > 0);
         let limit = match self.unseen {
-            0 if self.overrun.is_some() => QUIET,
-            0 => READY,
-            _ => IDLE_LIMIT,
+            0 if self.lagging.is_some() => LAG_TIMEOUT,
+            0 => OVERTAKEN_TIMEOUT,
+            _ => IDLE_TIMEOUT,
         };
         let limit = lease.map_or(limit, |lease| limit.min(lease / 4));
         within(self.clock, limit, self.source.receive()).await.transpose()
@@ -218,8 +223,8 @@ impl<'a> Pass<'a> {
     /// Counts a dead letter that leaves the queue. Returns it in a form that the pass recognizes if it fails again.
     pub(super) fn take(&mut self, mut delivery: Delivery) -> Delivery {
         self.count_seen(&delivery.message);
-        if let Some(overrun) = &mut self.overrun {
-            overrun.note_taken(&delivery.message);
+        if let Some(lagging) = &mut self.lagging {
+            lagging.note_taken(&delivery.message);
         }
         if let Some(overtaking) = &self.overtaking {
             delivery.message = overtaking.redriven.put_on(delivery.message);
@@ -263,35 +268,35 @@ impl<'a> Pass<'a> {
     }
 
     /// Like [`keep`](Self::keep), for a dead letter of another queue.
-    pub(super) fn keep_neighbour(&mut self, delivery: Delivery) -> bool {
-        if self.may_move_neighbour(&delivery.message) {
+    pub(super) fn keep_for_other_queue(&mut self, delivery: Delivery) -> bool {
+        if self.may_move_for_other_queue(&delivery.message) {
             return self.keep(delivery);
         }
         self.count_seen(&delivery.message);
-        self.hold_neighbour(delivery);
+        self.pin(delivery);
         true
     }
 
-    fn is_full_of_neighbours(&self) -> bool {
-        self.neighbours.len() >= MAX_NEIGHBOURS || self.neighbour_bytes >= MAX_HELD_BYTES
+    fn is_pinning_full(&self) -> bool {
+        self.pinned.len() >= MAX_PINNED || self.pinned_bytes >= MAX_HELD_BYTES
     }
 
-    fn may_move_neighbour(&self, message: &Message) -> bool {
+    fn may_move_for_other_queue(&self, message: &Message) -> bool {
         let is_copyable = |letter: DeadLetter| {
             !letter.queue.is_empty() && !CAUSES_OF_BROKERS.contains(&letter.cause.code())
         };
-        self.is_full_of_neighbours() && DeadLetter::of(message).is_some_and(is_copyable)
+        self.is_pinning_full() && DeadLetter::of(message).is_some_and(is_copyable)
     }
 
-    fn hold(&mut self, delivery: Delivery, fingerprint: u64, is_in_the_way: bool) {
+    fn hold(&mut self, delivery: Delivery, fingerprint: u64, blocks_unseen: bool) {
         self.held_bytes += delivery.message.size();
-        self.held.push_back(Held { delivery, fingerprint, since: self.clock.now(), is_in_the_way });
+        self.held.push_back(Held { delivery, fingerprint, since: self.clock.now(), blocks_unseen });
     }
 
-    fn hold_neighbour(&mut self, delivery: Delivery) {
-        self.is_stuck |= self.neighbours.len() >= MAX_NEIGHBOURS;
-        self.neighbour_bytes += delivery.message.size();
-        self.neighbours.push(delivery);
+    fn pin(&mut self, delivery: Delivery) {
+        self.is_stuck |= self.pinned.len() >= MAX_PINNED;
+        self.pinned_bytes += delivery.message.size();
+        self.pinned.push(delivery);
     }
 
     /// Returns a held dead letter that must move to the end of the queue now.
@@ -301,15 +306,15 @@ impl<'a> Pass<'a> {
         if !is_late && !follows_older && self.held.len() <= MAX_HELD && self.held_bytes <= MAX_HELD_BYTES {
             return None;
         }
-        let Held { mut delivery, fingerprint: mut moved, is_in_the_way, .. } = self.held.pop_front()?;
+        let Held { mut delivery, fingerprint: mut moved, blocks_unseen, .. } = self.held.pop_front()?;
         self.held_bytes -= delivery.message.size();
         // Equal dead letters without an id would be taken for the copy, so it gets a new id.
         if delivery.message.is_unnamed() && self.held.iter().any(|other| other.fingerprint == moved) {
             delivery.message = delivery.message.into_copy();
             moved = fingerprint(&delivery.message);
         }
-        if let Some(overtaking) = self.overtaking.as_ref().filter(|_| is_in_the_way && self.unseen > 0) {
-            delivery.message = overtaking.put_back.put_on(delivery.message).behind_all();
+        if let Some(overtaking) = self.overtaking.as_ref().filter(|_| blocks_unseen && self.unseen > 0) {
+            delivery.message = overtaking.demoted.put_on(delivery.message).behind_all();
         }
         *self.moved.entry(moved).or_default() += 1;
         Some(delivery)
@@ -321,9 +326,7 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         self.renewed_at = self.clock.now();
-        try_join_all(self.neighbours.iter().map(|delivery| self.source.extend(&delivery.receipt)))
-            .await
-            .map(drop)
+        try_join_all(self.pinned.iter().map(|delivery| self.source.extend(&delivery.receipt))).await.map(drop)
     }
 
     fn max_held_time(&self) -> Duration {
@@ -333,31 +336,19 @@ impl<'a> Pass<'a> {
     /// Requeues the held dead letters. Fails if the connection was lost. Then they have arrived again, and others never
     /// did.
     pub(super) async fn finish(self) -> Result<()> {
-        let held = self.held.into_iter().map(|held| held.delivery).chain(self.neighbours);
+        let held = self.held.into_iter().map(|held| held.delivery).chain(self.pinned);
         let requeued = held.map(|delivery| self.source.nack(delivery.receipt, Nack::requeue_now("kept")));
         join_all(requeued).await.into_iter().collect()
     }
 }
 
-#[cfg(test)]
-#[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
-mod tests;
-
-// JOINED: Tells the dead letters from before a pass from newcomers, if its count lags. Does no I/O.
-// JOINED:
-// JOINED: Such a pass takes all dead letters from before its start. It must not follow later ones, because a redriven message can
-// JOINED: fail again at once.
-
-/// The margin for the time in a dead letter, which has whole seconds, and comes from the clock of another machine.
-pub(super) const SKEW: Duration = Duration::from_secs(60);
-
-pub(super) struct Overrun {
+pub(super) struct LaggingCount {
     start: SystemTime,
     /// The ids of the dead letters that have left the queue.
     taken: HashSet<Box<str>>,
 }
 
-impl Overrun {
+impl LaggingCount {
     pub(super) fn new(start: SystemTime) -> Self {
         Self { start, taken: HashSet::new() }
     }
@@ -377,47 +368,38 @@ impl Overrun {
     }
 }
 
-
-
-
-// JOINED: Tells the dead letters from before a pass from newcomers, in a queue that is sorted by priority. Does no I/O.
-// JOINED:
-// JOINED: A newcomer can arrive ahead of them there, and must not use up a place in their count. A redriven message that has failed
-// JOINED: again is known by its mark. Any other has only its time, which has whole seconds and comes from another clock. So each
-// JOINED: recent dead letter is a doubt, and lets the pass take one more beyond its count, if that one can have been overtaken.
-
 pub(super) struct Overtaking {
     /// The marks of the copies that are redriven, and of those that move behind all others.
     pub(super) redriven: Mark,
-    pub(super) put_back: Mark,
+    pub(super) demoted: Mark,
     start: SystemTime,
     /// The fingerprints of the dead letters that a plan has found before the start.
     planned: Option<Arc<HashSet<u64>>>,
     counted: Overtakers,
     /// The number and the priorities of the counted dead letters that may have been newcomers.
-    doubts: u64,
-    doubtful: Overtakers,
+    uncertain_count: u64,
+    uncertain: Overtakers,
 }
 
 impl Overtaking {
     pub(super) fn new(start: SystemTime, planned: Option<Arc<HashSet<u64>>>) -> Self {
         Self {
             redriven: Mark::random(),
-            put_back: Mark::random(),
+            demoted: Mark::random(),
             start,
             planned,
             counted: Overtakers::default(),
-            doubts: 0,
-            doubtful: Overtakers::default(),
+            uncertain_count: 0,
+            uncertain: Overtakers::default(),
         }
     }
 
-    pub(super) fn has_doubts(&self) -> bool {
-        self.doubts > 0
+    pub(super) fn has_uncertain(&self) -> bool {
+        self.uncertain_count > 0
     }
 
     pub(super) fn is_own_copy(&self, message: &Message) -> bool {
-        self.redriven.is_on(message) || self.put_back.is_on(message)
+        self.redriven.is_on(message) || self.demoted.is_on(message)
     }
 
     pub(super) fn has_priorities(&self) -> bool {
@@ -442,89 +424,19 @@ impl Overtaking {
     pub(super) fn was_overtaken(&self, message: &Message) -> bool {
         let is_old = time_of_death(message).is_none_or(|at| at <= self.start);
         !self.is_own_copy(message)
-            && (is_old && self.doubtful.may_have_passed(message) || self.is_planned(message))
+            && (is_old && self.uncertain.may_have_passed(message) || self.is_planned(message))
     }
 
     pub(super) fn note_within_count(&mut self, message: &Message) {
         self.counted.note(message);
         let age = time_of_death(message).and_then(|at| self.start.duration_since(at).ok());
         if age.is_none_or(|age| age < SKEW) {
-            self.doubts += 1;
-            self.doubtful.note(message);
+            self.uncertain_count += 1;
+            self.uncertain.note(message);
         }
     }
 
     pub(super) fn note_beyond_count(&mut self) {
-        self.doubts = self.doubts.saturating_sub(1);
-    }
-}
-
-
-
-
-#[cfg(all(test, any(feature = "amqp10", feature = "rabbitmq")))]
-mod overtaking_tests {
-    use std::collections::HashSet;
-    use std::sync::Arc;
-    use std::time::{Duration, SystemTime};
-
-    use super::{Overtaking, fingerprint};
-    use crate::message::Message;
-    use crate::message::amqp::Properties;
-    use crate::source::{Cause, DeadLetter};
-
-    fn at(seconds: u64) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
-    }
-
-    fn letter(cause: &'static str, seconds: u64, priority: Option<u8>) -> Message {
-        let message = Message::new("").with_metadata(Properties { priority, ..Properties::default() });
-        DeadLetter::new(Cause::new(cause), 1, "orders", at(seconds)).write_to(&message)
-    }
-
-    #[test]
-    fn a_newcomer_is_known_by_its_mark_or_by_a_time_that_can_be_true() {
-        let pass = Overtaking::new(at(1_000), None);
-        let has_overtaken = |message| pass.has_overtaken(&message, at(1_100));
-        assert!(has_overtaken(pass.redriven.put_on(letter("terminal", 900, None))));
-        assert!(!has_overtaken(
-            Overtaking::new(at(1_000), None).redriven.put_on(letter("terminal", 900, None))
-        ));
-        assert_eq!(
-            [1_000, 1_005, 1_061, 1_101].map(|at| has_overtaken(letter("terminal", at, None))),
-            [false, false, true, false]
-        );
-        assert!(!has_overtaken(letter("unreadable", 1_100, None)));
-    }
-
-    #[test]
-    fn a_time_soon_after_the_start_shows_a_newcomer_only_if_that_is_more_urgent_than_an_earlier_one() {
-        let mut pass = Overtaking::new(at(1_000), None);
-        pass.note_within_count(&letter("terminal", 900, None));
-        assert!(!pass.has_overtaken(&letter("terminal", 1_005, None), at(1_010)));
-        assert!(pass.has_overtaken(&letter("terminal", 1_005, Some(5)), at(1_010)));
-    }
-
-    #[test]
-    fn a_planned_dead_letter_is_no_newcomer_until_it_fails_again() {
-        let planned = letter("terminal", 1_090, None);
-        let pass = Overtaking::new(at(1_000), Some(Arc::new(HashSet::from([fingerprint(&planned)]))));
-        assert!(!pass.has_overtaken(&planned, at(1_100)) && pass.was_overtaken(&planned));
-        let again = pass.redriven.put_on(planned);
-        assert!(pass.has_overtaken(&again, at(1_100)) && !pass.was_overtaken(&again));
-    }
-
-    #[test]
-    fn a_pass_goes_beyond_its_count_only_for_what_a_recent_dead_letter_can_have_overtaken() {
-        let mut pass = Overtaking::new(at(1_000), None);
-        pass.note_within_count(&letter("terminal", 900, Some(9)));
-        assert!(!pass.has_doubts());
-        pass.note_within_count(&letter("terminal", 1_000, Some(5)));
-        assert!(pass.has_doubts() && pass.was_overtaken(&letter("terminal", 900, None)));
-        assert!(!pass.was_overtaken(&letter("terminal", 1_000, Some(5))));
-        assert!(!pass.was_overtaken(&letter("terminal", 1_001, None)));
-        assert!(!pass.was_overtaken(&pass.redriven.put_on(letter("terminal", 1_000, None))));
-        pass.note_beyond_count();
-        assert!(!pass.has_doubts());
+        self.uncertain_count = self.uncertain_count.saturating_sub(1);
     }
 }

@@ -4,16 +4,14 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::run::Action;
 use super::breakdown::{Breakdown, Tally};
-use super::{DeadLetters, Summary};
+use super::{Action, DeadLetters, Summary};
 use crate::error::Result;
 use crate::error::text::age;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::source::expiry::is_expired_letter;
-use crate::tools::conditions::{fingerprint, time_of_death, Scope};
-
+use crate::tools::conditions::{Scope, fingerprint, time_of_death};
 
 /// A redrive or a purge that has found its dead letters, and has changed nothing yet.
 ///

@@ -1,31 +1,57 @@
 //! Runs a redrive or a purge: a pass receives each dead letter, the filter judges it, and the action settles it.
 
-use std::sync::Arc;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::task::unconstrained;
 
-use super::{Verdict, DeadLetters, Summary, Location};
+use super::location::Depth;
 use super::pass::Pass;
-use super::location::Stock;
-use crate::error::{Result, Error, ErrorKind, Fix, Chain, Escaped};
+use super::{Action, DeadLetters, Location, Summary, Verdict};
+use crate::broker::backend::{Change, Hold, StorageKey};
+use crate::error::{Chain, Error, ErrorKind, Escaped, Fix, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
-use crate::source::{Delivery, Prefetch, DeadLetter, MessageSource};
-use crate::tools::partial_failure::{worse, Attempt, is_refusal};
-use crate::tools::pacer::Pacer;
 use crate::source::expiry::is_expired_letter;
-use crate::broker::backend::{Change, Hold, StorageKey};
-
-
-
-
+use crate::source::{DeadLetter, Delivery, MessageSource, Prefetch};
+use crate::tools::pacer::Pacer;
+use crate::tools::partial_failure::worse;
 
 /// The limits for the dead letters whose action has started.
 const MAX_CONCURRENT: usize = 256;
 const MAX_CONCURRENT_BYTES: usize = 16 << 20;
+
+/// The number of dead letters that one request deletes.
+const DELETE_BATCH: usize = 1_000;
+
+/// The limits for the dead letters of a redrive, which are held until the scan has ended.
+const MAX_COPIES: usize = 100;
+
+const MAX_COPY_BYTES: usize = 64 << 20;
+
+/// The places between which actions move dead letters.
+struct Mover<'a> {
+    letters: &'a DeadLetters,
+    location: &'a Location,
+    source: &'a dyn MessageSource,
+}
+
+impl Mover<'_> {
+    /// Deletes a dead letter, after its copy is confirmed if the action needs one.
+    async fn carry_out(&self, action: Action, delivery: Delivery) -> Result<()> {
+        let (Self { letters, location, source }, Delivery { message, receipt }) = (self, delivery);
+        match action {
+            Action::Redrive => letters.publish_copy(message).await?,
+            Action::MoveToEnd => {
+                letters.broker.republish(&location.queue, &location.options, message).await?
+            }
+            Action::Delete => {}
+        }
+        source.ack(receipt).await.map_err(|error| action.not_deleted(error))
+    }
+}
 
 impl DeadLetters {
     /// Passes through at least `known` dead letters, even if the broker counts fewer.
@@ -42,25 +68,26 @@ impl DeadLetters {
             if let Some(summary) = Box::pin(self.run_in_place(action, location)).await? {
                 return Ok(summary);
             }
-            let mut stock = self.count_in(location).await?;
-            stock.known = stock.known.max(known);
-            if stock.known > 0 || stock.lags {
+            let mut depth = self.count_in(location).await?;
+            depth.known = depth.known.max(known);
+            if depth.known > 0 || depth.lags {
                 self.broker.warn_of(self.caveats(action).await, &self.queue);
             }
             let source = &*self.broker.open_source(&location.queue, &location.options).await?;
             source.set_prefetch(Prefetch::default().with_ordered(action == Action::Redrive));
-            let actor = Actor { letters: self, location, source };
-            let (summary, result) = self.act_on_each(&actor, action, stock).await;
+            let mover = Mover { letters: self, location, source };
+            let (summary, result) = self.act_on_each(&mover, action, depth).await;
             // Closing has less time for the letters that a copy must replace.
             let released = source.release().await;
             let closed = released.and(source.close().await);
-            worse(result, closed).map_err(|error| action.attempt().explain(error, summary.done))?;
+            worse(result, closed).map_err(|error| action.bulk_change().explain(error, summary.done))?;
             if summary.ended_early || summary.done == self.limit as u64 {
                 return Ok(summary);
             }
-            let concluded = self.conclude(location, stock, summary, summary.seen() - summary.done).await;
-            concluded
-                .map_err(|error| error.with_context(action.attempt().participle, summary.done.to_string()))
+            let concluded = self.conclude(location, depth, summary, summary.seen() - summary.done).await;
+            concluded.map_err(|error| {
+                error.with_context(action.bulk_change().participle, summary.done.to_string())
+            })
         })
     }
 
@@ -73,18 +100,18 @@ impl DeadLetters {
     }
 
     /// After an error, completes the actions that have started.
-    async fn act_on_each(&self, actor: &Actor<'_>, action: Action, stock: Stock) -> (Summary, Result<()>) {
-        let (clock, selector) = (&*self.broker.clock(), self.selector(actor.location, Some(action)));
+    async fn act_on_each(&self, mover: &Mover<'_>, action: Action, depth: Depth) -> (Summary, Result<()>) {
+        let (clock, selector) = (&*self.broker.clock(), self.selector(mover.location, Some(action)));
         let planned = self.filter.conditions.fingerprints.clone();
-        let mut pass = Pass::new(actor.source, clock, stock, self.broker.live_facts(), planned);
+        let mut pass = Pass::new(mover.source, clock, depth, self.broker.live_facts(), planned);
         let mut pacer = Pacer::new(self.rate, clock.now());
-        let (mut summary, mut selected, mut result) = (stock.summary(), 0, Ok(()));
+        let (mut summary, mut selected, mut result) = (depth.summary(), 0, Ok(()));
         let (mut acting, mut bytes) = (FuturesUnordered::new(), 0);
         let start = |action, delivery: Delivery, bytes: &mut usize| {
             let size = delivery.message.size();
             *bytes += size;
             // A forced yield of tokio would let later copies overtake this one.
-            unconstrained(actor.carry_out(action, delivery))
+            unconstrained(mover.carry_out(action, delivery))
                 .map(move |result| (result.map(|()| action), size))
         };
         let judge = |message: &Message, summary: &mut Summary| {
@@ -95,10 +122,10 @@ impl DeadLetters {
         // The first copy goes alone, because those that wait for a connection can lose their order.
         let mut allowed = if action == Action::Redrive { 1 } else { MAX_CONCURRENT };
         // So does one that takes another way than the last. It waits here until the earlier ones are done.
-        let (mut turning, mut had_own_key) = (None, false);
+        let (mut rerouted, mut had_own_key) = (None, false);
         loop {
             result = worse(result, pass.renew().await);
-            if let Some(delivery) = turning.take_if(|_| acting.is_empty()) {
+            if let Some(delivery) = rerouted.take_if(|_| acting.is_empty()) {
                 allowed = 1;
                 acting.push(start(action, delivery, &mut bytes));
             }
@@ -108,7 +135,7 @@ impl DeadLetters {
             let goes_on =
                 result.is_ok() && !summary.ended_early && !pass.is_complete() && selected < self.limit;
             let has_room = selected as u64 - summary.done < allowed as u64
-                && turning.is_none()
+                && rerouted.is_none()
                 && acting.len() < MAX_CONCURRENT
                 && bytes < MAX_CONCURRENT_BYTES;
             tokio::select! {
@@ -123,8 +150,8 @@ impl DeadLetters {
                 () = self.stop.clone(), if goes_on => summary.ended_early = true,
                 next = pacer.ready(clock).then(|()| pass.receive()), if goes_on && has_room => match next {
                     Ok(Some(delivery)) if pass.is_newcomer(&delivery.message) => {
-                        let is_neighbour = selector.judge(&delivery.message) == Verdict::Neighbour;
-                        pass.skip(delivery, is_neighbour);
+                        let is_from_other_queue = selector.judge(&delivery.message) == Verdict::OtherQueue;
+                        pass.skip(delivery, is_from_other_queue);
                     }
                     Ok(Some(delivery)) => match judge(&delivery.message, &mut summary) {
                         Verdict::Selected => {
@@ -134,15 +161,15 @@ impl DeadLetters {
                             if std::mem::replace(&mut had_own_key, has_own_key) == has_own_key {
                                 acting.push(start(action, pass.take(delivery), &mut bytes));
                             } else {
-                                turning = Some(pass.take(delivery));
+                                rerouted = Some(pass.take(delivery));
                             }
                         }
                         Verdict::Kept => summary.kept += u64::from(pass.keep(delivery)),
                         Verdict::Expired => summary.expired += u64::from(pass.keep(delivery)),
                         Verdict::Foreign => summary.foreign += u64::from(pass.keep(delivery)),
-                        Verdict::Neighbour => summary.foreign += u64::from(pass.keep_neighbour(delivery)),
+                        Verdict::OtherQueue => summary.foreign += u64::from(pass.keep_for_other_queue(delivery)),
                     },
-                    Ok(None) => summary.ended_early = !pass.run_dry(),
+                    Ok(None) => summary.ended_early = !pass.note_idle(),
                     Err(error) => result = Err(error),
                 },
                 else => break,
@@ -154,64 +181,9 @@ impl DeadLetters {
         summary.left_behind = summary.left_behind.min(summary.foreign);
         (summary, worse(result, pass.finish().await))
     }
-}
 
-// JOINED: The things that a run can do with a received dead letter.
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
-    Redrive,
-    Delete,
-    /// Makes room for dead letters that are still to be seen.
-    MoveToEnd,
-}
-
-impl Action {
-    pub(super) fn attempt(self) -> Attempt {
-        let (operation, participle, copies) = match self {
-            Self::Redrive => ("redrive", "redriven", true),
-            Self::Delete => ("purge", "deleted", false),
-            Self::MoveToEnd => ("move", "moved", true),
-        };
-        Attempt { operation, things: "dead letters", participle, copies }
-    }
-
-    /// Completes the error of deleting a dead letter. After a copy, even a refusal does not mean that nothing has changed.
-    pub(super) fn not_deleted(self, error: Error) -> Error {
-        if self != Self::Redrive || !is_refusal(&error) {
-            return error;
-        }
-        Error::new(ErrorKind::Unconfirmed, "redrive")
-            .with_message("a dead letter was copied to its queue, but could not be deleted")
-            .with_source(error)
-    }
-}
-
-/// The places between which actions move dead letters.
-pub(super) struct Actor<'a> {
-    pub(super) letters: &'a DeadLetters,
-    pub(super) location: &'a Location,
-    pub(super) source: &'a dyn MessageSource,
-}
-
-impl Actor<'_> {
-    /// Deletes a dead letter, after its copy is confirmed if the action needs one.
-    pub(super) async fn carry_out(&self, action: Action, delivery: Delivery) -> Result<()> {
-        let (Self { letters, location, source }, Delivery { message, receipt }) = (self, delivery);
-        match action {
-            Action::Redrive => letters.send_again(message).await?,
-            Action::MoveToEnd => {
-                letters.broker.republish(&location.queue, &location.options, message).await?
-            }
-            Action::Delete => {}
-        }
-        source.ack(receipt).await.map_err(|error| action.not_deleted(error))
-    }
-}
-
-impl DeadLetters {
     /// Publishes a dead letter to its queue, without its record and with the edit.
-    pub(super) async fn send_again(&self, message: Message) -> Result<()> {
+    async fn publish_copy(&self, message: Message) -> Result<()> {
         let queue = &self.queue;
         // A queue with the name of the topic has never had this message.
         if message.headers().get(DeadLetter::TOPIC).is_some() {
@@ -242,29 +214,15 @@ impl DeadLetters {
             _ => error,
         })
     }
-}
 
-
-
-
-// JOINED: Purges or redrives some dead letters by their keys, so that the others are not touched.
-
-/// The number of dead letters that one request deletes.
-const DELETE_BATCH: usize = 1_000;
-
-/// The limits for the dead letters of a redrive, which are held until the scan has ended.
-const MAX_COPIES: usize = 100;
-const MAX_COPY_BYTES: usize = 64 << 20;
-
-impl DeadLetters {
     /// Returns `None` if the run needs a source. It has changed nothing then.
-    pub(super) async fn run_in_place(&self, action: Action, location: &Location) -> Result<Option<Summary>> {
-        let is_worth_it = match action {
+    async fn run_in_place(&self, action: Action, location: &Location) -> Result<Option<Summary>> {
+        let is_selective = match action {
             // A run that takes all leaves no order to keep, and needs no memory for keys.
             Action::Delete => !self.filter.is_empty() || location.may_be_shared,
             _ => self.filter.conditions.ids.is_some(),
         };
-        if !is_worth_it || !self.broker.live_facts().has_dead_letters_in_place {
+        if !is_selective || !self.broker.live_facts().has_dead_letters_in_place {
             return Ok(None);
         }
         let Some((found, keys, copies)) = self.find_keys(action).await? else { return Ok(None) };
@@ -274,7 +232,9 @@ impl DeadLetters {
         let (view, clock) = (self.broker.view(&location.queue, &location.options)?, &*self.broker.clock());
         let (mut summary, mut copies) = (Summary { done: 0, ..found }, copies.into_iter());
         let mut pacer = Pacer::new(self.rate, clock.now());
-        for batch in keys.chunks(if action == Action::Delete && self.rate.is_none() { DELETE_BATCH } else { 1 }) {
+        for batch in
+            keys.chunks(if action == Action::Delete && self.rate.is_none() { DELETE_BATCH } else { 1 })
+        {
             tokio::select! {
                 biased;
                 () = self.stop.clone() => break,
@@ -290,7 +250,7 @@ impl DeadLetters {
                         .await
                 }
             };
-            summary.done += changed.map_err(|error| action.attempt().explain(error, summary.done))?;
+            summary.done += changed.map_err(|error| action.bulk_change().explain(error, summary.done))?;
             (self.on_progress)(&summary);
         }
         Ok(Some(Summary { ended_early: found.ended_early || summary.done < found.done, ..summary }))
@@ -303,7 +263,7 @@ impl DeadLetters {
         if !hold(Hold::Take).await? {
             return Ok(false);
         }
-        let Err(error) = self.send_again(message).await else {
+        let Err(error) = self.publish_copy(message).await else {
             return hold(Hold::Delete)
                 .await
                 .map(|_| true)
@@ -336,6 +296,3 @@ impl DeadLetters {
         Ok(is_possible.then_some((found, keys, copies)))
     }
 }
-
-
-

@@ -1,24 +1,21 @@
 //! The commands that only look at dead letters.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::ops::ControlFlow;
-use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use futures::FutureExt;
 
-use super::run::Action;
 use super::breakdown::{Breakdown, Tally};
-use super::{Verdict, DeadLetters, Location, Summary};
-use super::location::Stock;
+use super::location::Depth;
+use super::{Action, DeadLetters, Location, Summary, Verdict};
 use crate::broker::backend::{Count, Part, Reach, StorageKey, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
-use crate::tools::conditions::time_of_death;
 use crate::source::DeadLetter;
-
-
+use crate::tools::conditions::time_of_death;
 
 /// A scan ends early after twice the counted dead letters, and this many more.
 const UNCOUNTED: u64 = 10_000;
@@ -73,7 +70,7 @@ impl DeadLetters {
                 messages.push(message);
                 ControlFlow::Continue(())
             };
-            quiet.look(&self.find().await?, None, None, keep).await?;
+            quiet.browse(&self.find().await?, None, None, keep).await?;
             Ok(messages)
         })
     }
@@ -111,25 +108,26 @@ impl DeadLetters {
             Err(error) if error.kind() == ErrorKind::Refused => None,
             total => Some(total?),
         };
-        self.look(location, total, action, visit).await
+        self.browse(location, total, action, visit).await
     }
 
-    async fn look(
+    async fn browse(
         &self,
         location: &Location,
-        counted: Option<Stock>,
+        counted: Option<Depth>,
         action: Option<Action>,
         mut visit: impl FnMut(Message, StorageKey) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
         if !self.is_newest_first {
-            return self.look_in_order(location, counted, action, &mut visit).await;
+            return self.browse_in_order(location, counted, action, &mut visit).await;
         }
         let mut newest = ByAge::newest(self.limit);
         let mut keep = |message: Message, key| {
             newest.add(&message, (message.clone(), key));
             ControlFlow::Continue(())
         };
-        let all = self.clone().limit(usize::MAX).look_in_order(location, counted, action, &mut keep).await?;
+        let all =
+            self.clone().limit(usize::MAX).browse_in_order(location, counted, action, &mut keep).await?;
         let mut done = 0;
         for (message, key) in newest.finish() {
             done += 1;
@@ -140,17 +138,17 @@ impl DeadLetters {
         Ok(Summary { done, kept: all.kept + all.done - done, ..all })
     }
 
-    async fn look_in_order(
+    async fn browse_in_order(
         &self,
         location: &Location,
-        counted: Option<Stock>,
+        counted: Option<Depth>,
         action: Option<Action>,
         visit: &mut (dyn FnMut(Message, StorageKey) -> ControlFlow<()> + Send),
     ) -> Result<Summary> {
-        let stock = counted.unwrap_or_default();
-        let total = stock.known;
+        let depth = counted.unwrap_or_default();
+        let total = depth.known;
         let selector = self.selector(location, action);
-        let mut summary = stock.summary();
+        let mut summary = depth.summary();
         let mut new_in_a_row = 0;
         let mut is_satisfied = self.limit == 0;
         let mut bytes = 0_usize;
@@ -164,7 +162,7 @@ impl DeadLetters {
                     return ControlFlow::Continue(());
                 }
                 new_in_a_row = if is_new { new_in_a_row + 1 } else { 0 };
-                if stock.lags && (1..NEW_IN_A_ROW).contains(&new_in_a_row) {
+                if depth.lags && (1..NEW_IN_A_ROW).contains(&new_in_a_row) {
                     return ControlFlow::Continue(());
                 }
                 if is_new || summary.seen() >= total.saturating_mul(2).saturating_add(UNCOUNTED) {
@@ -183,14 +181,14 @@ impl DeadLetters {
                 }
                 Verdict::Kept => summary.kept += 1,
                 Verdict::Expired => summary.expired += 1,
-                Verdict::Foreign | Verdict::Neighbour => summary.foreign += 1,
+                Verdict::Foreign | Verdict::OtherQueue => summary.foreign += 1,
             }
             summary.total = summary.total.max(summary.seen());
             (self.on_progress)(&summary);
             if self.sample.is_some_and(|count| summary.seen() >= count as u64 || bytes >= SAMPLE_BYTES) {
                 summary.is_sample = summary.seen() < total;
                 // Only an exact count shows that the sample was the whole queue.
-                if !summary.is_sample && (counted.is_none() || stock.lags) {
+                if !summary.is_sample && (counted.is_none() || depth.lags) {
                     summary.is_sample = true;
                     summary.counted = Count::Unknown;
                 }
@@ -222,11 +220,9 @@ impl DeadLetters {
         if has_given_up {
             return Ok(Summary { ended_early: true, counted: Count::Unknown, ..summary });
         }
-        self.conclude(location, stock, summary, summary.seen()).await
+        self.conclude(location, depth, summary, summary.seen()).await
     }
 }
-
-// JOINED: Keeps the newest dead letters of a scan, which can have any order. Does no I/O.
 
 /// A value for each of the newest dead letters. Their times have whole seconds, so their order in the scan breaks ties.
 pub(super) struct ByAge<T> {
@@ -252,6 +248,3 @@ impl<T> ByAge<T> {
         self.kept.into_values().rev()
     }
 }
-
-
-

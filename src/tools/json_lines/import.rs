@@ -1,27 +1,31 @@
 //! Publishes the lines of a file for `windlass publish`.
 
-use std::{fmt, io};
+use std::collections::VecDeque;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::VecDeque;
+use std::{fmt, io};
 
 use futures::channel::mpsc;
 use futures::future::{BoxFuture, FutureExt, Shared};
 use futures::{SinkExt, Stream, StreamExt};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 use serde::de::IgnoredAny;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
-use super::{invalid, read, dumps};
+use super::{dumps, invalid, read};
 use crate::broker::{Admission, Broker, Copying};
+use crate::error::text::Charset;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{HeaderValue, Headers, Message};
-use crate::error::text::Charset;
-
-
 
 /// An import ends after this many bad lines in a row, because the fault is then hardly in single lines.
 const MAX_BAD_LINES: u64 = 100;
+
+/// The operation of the errors that concern the whole input.
+const OPERATION: &str = "read input";
+
+const SPANS_LINES: &str = "a JSON value spans several lines; put each message on one line with `jq -c .` (for an \
+                           array of messages, `jq -c '.[]'`)";
 
 /// Publishes JSON Lines to a queue, in their order.
 ///
@@ -255,6 +259,12 @@ impl Import {
     }
 }
 
+impl fmt::Debug for Import {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Import").field("queue", &self.queue).finish_non_exhaustive()
+    }
+}
+
 /// Adds how to resume at the line that has failed. Results arrive in order, so each earlier line has its result.
 fn advise_resuming(error: Error, number: u64) -> Error {
     let cause = error.message().map(|message| format!("{message}; ")).unwrap_or_default();
@@ -263,20 +273,6 @@ fn advise_resuming(error: Error, number: u64) -> Error {
          (this may duplicate a few messages)"
     ))
 }
-
-impl fmt::Debug for Import {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Import").field("queue", &self.queue).finish_non_exhaustive()
-    }
-}
-
-// JOINED: Reads the lines of an input, and refuses JSON that does not have one message on each.
-
-/// The operation of the errors that concern the whole input.
-const OPERATION: &str = "read input";
-
-const SPANS_LINES: &str = "a JSON value spans several lines; put each message on one line with `jq -c .` (for an \
-                           array of messages, `jq -c '.[]'`)";
 
 /// A line that is not empty.
 pub(super) struct Line {
@@ -436,6 +432,3 @@ async fn read_line(
         dropped += count;
     }
 }
-
-
-

@@ -1,31 +1,34 @@
 //! A planned change of a live queue, and its run.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::pending;
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::SystemTime;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 
-use super::{WaitingMessages, WaitingMessage};
-use crate::broker::backend::{Change, Count, StorageKey, WaitQueue, Part, RetryPlace, Emptying, Presence, Survey};
-use crate::codec::queue::origin_of;
-use crate::error::{Result, Error, ErrorKind};
-use crate::precompiled::Precompiled;
-use crate::tools::partial_failure::Attempt;
-use crate::tools::conditions::{Scope, Conditions, require_choice};
-use crate::error::text::age;
+use super::{WaitingMessage, WaitingMessages};
 use crate::broker::Broker;
+use crate::broker::backend::{
+    Change, Count, Emptying, Part, Presence, RetryPlace, StorageKey, Survey, WaitQueue,
+};
+use crate::codec::queue::origin_of;
+use crate::error::text::age;
+use crate::error::{Error, ErrorKind, Result};
+use crate::precompiled::Precompiled;
 use crate::source::SourceOptions;
-
-
-
-
+use crate::tools::conditions::{Conditions, Scope, require_choice};
+use crate::tools::partial_failure::BulkChange;
 
 /// The number of messages that one request changes.
 const BATCH: usize = 1_000;
+
+const GAP: &str = "this queue is ordered by key: if you delete these messages, later messages with the same keys \
+     will still be handled, even if they depend on the deleted ones";
+
+const IN_FLIGHT: &str = "a message that is in flight cannot be changed; stop its consumer first";
 
 /// A change of a live queue that has counted its messages, and has changed nothing yet.
 ///
@@ -42,28 +45,28 @@ const BATCH: usize = 1_000;
 /// ```
 #[must_use = "a repair changes nothing until it runs"]
 pub struct Plan {
-    pub(super) messages: WaitingMessages,
-    pub(super) work: Work,
-    pub(super) count: u64,
-    pub(super) caveats: Vec<String>,
+    messages: WaitingMessages,
+    work: Work,
+    count: u64,
+    caveats: Vec<String>,
     /// `count` with its accuracy.
-    pub(super) total: Count,
-    pub(super) reports_estimate: bool,
-    pub(super) scope: Scope,
-    pub(super) stop: Shared<BoxFuture<'static, ()>>,
-    pub(super) on_progress: Box<dyn Fn(u64) + Send + Sync>,
+    total: Count,
+    reports_estimate: bool,
+    scope: Scope,
+    stop: Shared<BoxFuture<'static, ()>>,
+    on_progress: Box<dyn Fn(u64) + Send + Sync>,
 }
 
-pub(super) enum Work {
+enum Work {
     Change(Change, Vec<StorageKey>),
     /// Empties these wait queues and the queue with a command of the broker.
     Purge(Vec<WaitQueue>),
     /// Has the content that was confirmed, if any.
-    DeleteQueue(Option<Census>),
+    DeleteQueue(Option<Baseline>),
 }
 
 impl Plan {
-    pub(super) fn new(
+    fn new(
         messages: WaitingMessages,
         count: u64,
         work: Work,
@@ -152,7 +155,7 @@ impl Plan {
                 Work::DeleteQueue(confirmed) => return self.messages.delete_queue(*confirmed).await,
             };
             (self.on_progress)(done);
-            result.map(|()| done).map_err(|error| self.attempt().explain(error, done))
+            result.map(|()| done).map_err(|error| self.bulk_change().explain(error, done))
         })
     }
 
@@ -170,12 +173,47 @@ impl Plan {
         Ok(())
     }
 
-    fn attempt(&self) -> Attempt {
+    fn bulk_change(&self) -> BulkChange {
         let (operation, participle) = match self.work {
             Work::Change(Change::RunNow, _) => ("run messages now", "made ready"),
             _ => ("delete messages", "deleted"),
         };
-        Attempt { operation, things: "messages", participle, copies: false }
+        BulkChange { operation, things: "messages", participle, copies: false }
+    }
+
+    /// Finds the ready and the delayed messages of a queue, to delete them. The queue and its dead letters stay.
+    ///
+    /// Messages that arrive later stay, too. For that, this reads the whole queue, and keeps a few dozen bytes for each
+    /// message. RabbitMQ and SQS can only delete all messages at once, so there the run also takes the later ones.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist. `Unsupported` on Kafka, and for a stream on Redis or NATS that other groups
+    /// may read.
+    #[doc(alias("purge", "purge_queue", "queue_purge"))]
+    pub async fn empty_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
+        WaitingMessages::new(broker, queue).options(options.clone()).plan_emptying().await
+    }
+
+    /// Counts all messages of a queue, to [delete the queue](Broker::delete_queue) with them. Its dead letters stay.
+    ///
+    /// The run counts again, and returns `Refused` if it finds that further messages may have arrived. On RabbitMQ, it
+    /// also deletes the wait queues.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the queue does not exist.
+    pub async fn delete_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
+        WaitingMessages::new(broker, queue).options(options.clone()).plan_deletion().await
+    }
+
+    /// Lets the deletion of a queue take any messages that have arrived, because nobody has confirmed a count.
+    #[doc(hidden)]
+    pub fn whatever_it_holds(mut self) -> Self {
+        if let Work::DeleteQueue(confirmed) = &mut self.work {
+            *confirmed = None;
+        }
+        self
     }
 }
 
@@ -188,16 +226,9 @@ impl fmt::Debug for Plan {
     }
 }
 
-// JOINED: Plans a change of the messages that a filter selects.
-
-const GAP: &str = "this queue is ordered by key: if you delete these messages, later messages with the same keys \
-     will still be handled, even if they depend on the deleted ones";
-
-const IN_FLIGHT: &str = "a message that is in flight cannot be changed; stop its consumer first";
-
 /// The keys that a scan has found, and the messages that cannot be changed.
 #[derive(Default)]
-pub(super) struct Found {
+struct Found {
     keys: Vec<StorageKey>,
     /// The number of such messages for each reason.
     skipped: BTreeMap<&'static str, usize>,
@@ -258,7 +289,7 @@ impl WaitingMessages {
         if self.broker.live_facts().retries != RetryPlace::WaitQueues || !selects_all {
             return Ok(None);
         }
-        let content = Content::of(self).await?;
+        let content = QueueContent::of(self).await?;
         self.refuse(operation, content.lacks_wait_queues.then_some(UNLISTED))?;
         // The key of each message is the name of its wait queue.
         let keys = content
@@ -277,7 +308,7 @@ impl WaitingMessages {
     }
 
     /// Adds the selected messages to `found`.
-    pub(super) async fn find(&self, found: &mut Found) -> Result<()> {
+    async fn find(&self, found: &mut Found) -> Result<()> {
         let now = self.broker.clock().wall();
         let mut keep = |waiting: WaitingMessage, key| {
             match key {
@@ -294,7 +325,7 @@ impl WaitingMessages {
     }
 
     /// Returns `Unsupported` if there are matches, and none of them can be changed.
-    pub(super) async fn plan_found(
+    async fn plan_found(
         &self,
         operation: &'static str,
         change: Change,
@@ -320,82 +351,7 @@ impl WaitingMessages {
         let filters = part.into_iter().chain(self.conditions.describe()).collect();
         Ok(Plan { scope: Scope { filters, ..scope }, ..plan })
     }
-}
 
-fn state(WaitingMessage { is_delayed, due_at, .. }: &WaitingMessage, now: SystemTime) -> String {
-    match (is_delayed, due_at) {
-        (true, Some(time)) => format!("due in {}", age(time.duration_since(now).unwrap_or_default())),
-        (true, None) => "delayed".to_owned(),
-        (false, _) => "ready".to_owned(),
-    }
-}
-
-
-
-
-// JOINED: Empties or deletes a whole queue.
-
-/// The facts that show whether a queue still has only the messages that were counted.
-#[derive(Clone, Copy)]
-pub(super) struct Census {
-    messages: u64,
-    settled: Option<u64>,
-}
-
-impl Census {
-    fn of(content: &Content) -> Self {
-        Self { messages: content.current(), settled: content.settled() }
-    }
-
-    /// Returns the reason to think that the queue has messages that it did not have at an earlier census.
-    fn news_since(self, earlier: Self) -> Option<String> {
-        let (before, now) = (earlier.messages, self.messages);
-        if now > before {
-            return Some(format!("its number of messages has grown from {before} to {now} since the count"));
-        }
-        (now > 0 && self.settled != earlier.settled)
-            .then(|| "it has been consumed since the count, so its messages may be new ones".to_owned())
-    }
-}
-
-impl Plan {
-    /// Finds the ready and the delayed messages of a queue, to delete them. The queue and its dead letters stay.
-    ///
-    /// Messages that arrive later stay, too. For that, this reads the whole queue, and keeps a few dozen bytes for each
-    /// message. RabbitMQ and SQS can only delete all messages at once, so there the run also takes the later ones.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound` if the queue does not exist. `Unsupported` on Kafka, and for a stream on Redis or NATS that other groups
-    /// may read.
-    #[doc(alias("purge", "purge_queue", "queue_purge"))]
-    pub async fn empty_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
-        WaitingMessages::new(broker, queue).options(options.clone()).plan_emptying().await
-    }
-
-    /// Counts all messages of a queue, to [delete the queue](Broker::delete_queue) with them. Its dead letters stay.
-    ///
-    /// The run counts again, and returns `Refused` if it finds that further messages may have arrived. On RabbitMQ, it
-    /// also deletes the wait queues.
-    ///
-    /// # Errors
-    ///
-    /// `NotFound` if the queue does not exist.
-    pub async fn delete_queue(broker: &Broker, queue: &str, options: &SourceOptions) -> Result<Self> {
-        WaitingMessages::new(broker, queue).options(options.clone()).plan_deletion().await
-    }
-
-    /// Lets the deletion of a queue take any messages that have arrived, because nobody has confirmed a count.
-    #[doc(hidden)]
-    pub fn whatever_it_holds(mut self) -> Self {
-        if let Work::DeleteQueue(confirmed) = &mut self.work {
-            *confirmed = None;
-        }
-        self
-    }
-}
-
-impl WaitingMessages {
     #[inline(never)]
     fn plan_emptying(self) -> Precompiled<'static, Result<Plan>> {
         Box::pin(async move {
@@ -403,7 +359,7 @@ impl WaitingMessages {
                 Emptying::Never(reason) => Err(self.unsupported("empty queue", reason)),
                 Emptying::AtOnce { takes_all, caveat } => self.plan_at_once(takes_all, caveat).await,
                 Emptying::ByKeys => {
-                    let content = Content::of(&self).await?;
+                    let content = QueueContent::of(&self).await?;
                     // With a limit, publishers cannot keep the search going.
                     let counted = self.clone().limit(content.known().try_into().unwrap_or(usize::MAX));
                     let mut found = Found::default();
@@ -418,7 +374,7 @@ impl WaitingMessages {
     }
 
     async fn plan_at_once(self, takes_all: bool, caveat: &str) -> Result<Plan> {
-        let content = Content::of(&self).await?;
+        let content = QueueContent::of(&self).await?;
         let total = if takes_all { content.all() } else { content.purgeable() };
         let count = total.value().unwrap_or(content.survey.stats.ready);
         let caveats = [
@@ -434,7 +390,7 @@ impl WaitingMessages {
     #[inline(never)]
     fn plan_deletion(self) -> Precompiled<'static, Result<Plan>> {
         Box::pin(async move {
-            let content = Content::of(&self).await?;
+            let content = QueueContent::of(&self).await?;
             if let Some(refusal) = content.survey.no_deletion {
                 return Err(refusal);
             }
@@ -447,7 +403,7 @@ impl WaitingMessages {
                 content.wait_queue_caveat(),
                 self.broker.live_facts().deletion_caveat.map(Into::into),
             ];
-            let (count, work) = (content.known(), Work::DeleteQueue(Some(Census::of(&content))));
+            let (count, work) = (content.known(), Work::DeleteQueue(Some(Baseline::of(&content))));
             let total = content.all().with_value(count);
             let plan = Plan::new(self, count, work, caveats.into_iter().flatten());
             Ok(Plan { total, reports_estimate: !total.is_exact(), ..plan })
@@ -455,7 +411,7 @@ impl WaitingMessages {
     }
 
     /// Empties the queue with the broker's command, and adds the deleted messages to `done`.
-    pub(super) async fn purge(&self, wait_queues: &[WaitQueue], done: &mut u64) -> Result<()> {
+    async fn purge(&self, wait_queues: &[WaitQueue], done: &mut u64) -> Result<()> {
         let (broker, plain) = (&self.broker, SourceOptions::default());
         let empty = |view| broker.call("empty queue", move |backend| backend.tools().empty(view));
         // In this order, a message whose delay ends meanwhile is not missed.
@@ -467,12 +423,14 @@ impl WaitingMessages {
     }
 
     /// Deletes the queue, unless it has other messages than the confirmed ones. Returns their number.
-    pub(super) async fn delete_queue(&self, confirmed: Option<Census>) -> Result<u64> {
+    async fn delete_queue(&self, confirmed: Option<Baseline>) -> Result<u64> {
         let Self { broker, queue, .. } = self;
-        let content = Content::of(self).await?;
-        if let Some(news) = confirmed.and_then(|confirmed| Census::of(&content).news_since(confirmed)) {
+        let content = QueueContent::of(self).await?;
+        if let Some(arrivals) =
+            confirmed.and_then(|confirmed| Baseline::of(&content).arrivals_since(confirmed))
+        {
             let text = format!(
-                "the queue was not deleted, because {news}; stop its publishers and consumers, and try again"
+                "the queue was not deleted, because {arrivals}; stop its publishers and consumers, and try again"
             );
             let error = Error::new(ErrorKind::Refused, "delete queue").with_transient(false);
             return Err(error.with_message(text).with_context("queue", queue));
@@ -493,25 +451,51 @@ impl WaitingMessages {
     }
 }
 
+fn state(WaitingMessage { is_delayed, due_at, .. }: &WaitingMessage, now: SystemTime) -> String {
+    match (is_delayed, due_at) {
+        (true, Some(time)) => format!("due in {}", age(time.duration_since(now).unwrap_or_default())),
+        (true, None) => "delayed".to_owned(),
+        (false, _) => "ready".to_owned(),
+    }
+}
 
+/// The facts that show whether a queue still has only the messages that were counted.
+#[derive(Clone, Copy)]
+struct Baseline {
+    messages: u64,
+    settled: Option<u64>,
+}
 
+impl Baseline {
+    fn of(content: &QueueContent) -> Self {
+        Self { messages: content.current(), settled: content.settled() }
+    }
 
-// JOINED: Counts the messages that a repair of a whole queue would affect.
+    /// Returns the reason to think that the queue has messages that it did not have at an earlier census.
+    fn arrivals_since(self, earlier: Self) -> Option<String> {
+        let (before, now) = (earlier.messages, self.messages);
+        if now > before {
+            return Some(format!("its number of messages has grown from {before} to {now} since the count"));
+        }
+        (now > 0 && self.settled != earlier.settled)
+            .then(|| "it has been consumed since the count, so its messages may be new ones".to_owned())
+    }
+}
 
-pub(super) struct Content {
-    pub(super) survey: Survey,
-    pub(super) wait_queues: Vec<WaitQueue>,
+struct QueueContent {
+    survey: Survey,
+    wait_queues: Vec<WaitQueue>,
     /// True if the queue may have wait queues that the user may not see.
-    pub(super) lacks_wait_queues: bool,
+    lacks_wait_queues: bool,
     /// The messages that RabbitMQ delays within the queue.
-    pub(super) delayed_in_place: u64,
+    delayed_in_place: u64,
     has_report: bool,
     has_partial_stats: bool,
     has_wait_queues: bool,
 }
 
-impl Content {
-    pub(super) async fn of(WaitingMessages { broker, queue, options, .. }: &WaitingMessages) -> Result<Self> {
+impl QueueContent {
+    async fn of(WaitingMessages { broker, queue, options, .. }: &WaitingMessages) -> Result<Self> {
         let mut survey = broker.survey(queue, options).await?;
         let report = broker.report(queue).await?;
         let wait_queues = broker.wait_queues(queue, report.as_ref()).await?;
@@ -533,7 +517,7 @@ impl Content {
         })
     }
 
-    pub(super) fn has_consumer(&self) -> bool {
+    fn has_consumer(&self) -> bool {
         self.survey.presence == Presence::Present
     }
 
@@ -542,27 +526,27 @@ impl Content {
     }
 
     /// Returns the sum of the known numbers. Wait queues can be counted before the broker has statistics.
-    pub(super) fn known(&self) -> u64 {
+    fn known(&self) -> u64 {
         self.survey.known() + if self.survey.stats.delayed.is_none() { self.in_wait_queues() } else { 0 }
     }
 
     /// Like [`known`](Self::known), without the messages in flight that a report still has after their consumer has left.
-    pub(super) fn current(&self) -> u64 {
+    fn current(&self) -> u64 {
         let outdated = self.survey.stats.in_flight.filter(|_| self.has_report && !self.has_consumer());
         self.known() - outdated.unwrap_or(0)
     }
 
     /// Returns the number of settlements so far, unless it is unknown or lags.
-    pub(super) fn settled(&self) -> Option<u64> {
+    fn settled(&self) -> Option<u64> {
         self.survey.totals.filter(|_| !self.has_partial_stats).map(|totals| totals.settled)
     }
 
     /// Returns the wait queues that the management API has listed.
-    pub(super) fn reported_wait_queues(&self) -> &[WaitQueue] {
+    fn reported_wait_queues(&self) -> &[WaitQueue] {
         if self.has_report { &self.wait_queues } else { &[] }
     }
 
-    pub(super) fn all(&self) -> Count {
+    fn all(&self) -> Count {
         let survey = &self.survey;
         match self.has_partial_stats {
             true => survey.ready() + survey.delayed() + survey.in_flight(),
@@ -572,14 +556,14 @@ impl Content {
     }
 
     /// Returns the messages that a purge of the queue and its wait queues deletes.
-    pub(super) fn purgeable(&self) -> Count {
+    fn purgeable(&self) -> Count {
         let is_all_apart = self.has_wait_queues && self.delayed_in_place == 0;
         self.survey.ready()
             + if is_all_apart { Count::Exact(self.in_wait_queues()) } else { self.survey.delayed() }
     }
 
     /// Names the parts of a total that is not exact.
-    pub(super) fn breakdown(&self) -> Option<String> {
+    fn breakdown(&self) -> Option<String> {
         let survey = &self.survey;
         let [ready, delayed, in_flight] =
             [survey.ready(), survey.delayed(), survey.in_flight()].map(in_words);
@@ -590,7 +574,7 @@ impl Content {
         })
     }
 
-    pub(super) fn in_flight_caveat(&self) -> Option<String> {
+    fn in_flight_caveat(&self) -> Option<String> {
         match self.survey.in_flight() {
             Count::Exact(count @ 1..) => Some(format!("messages in flight ({count}) will not be deleted")),
             Count::Approximate(count @ 1..) => {
@@ -603,7 +587,7 @@ impl Content {
         }
     }
 
-    pub(super) fn wait_queue_caveat(&self) -> Option<String> {
+    fn wait_queue_caveat(&self) -> Option<String> {
         const HIDDEN: &str = "delayed messages will not be deleted, because the user may not see the wait queues; to \
             delete them too, grant it the configure and read permissions on `<queue>.wait.*`";
         const OLDER: &str = "messages that windlass 0.1 has delayed will not be deleted, because only RabbitMQ's \
@@ -620,6 +604,3 @@ fn in_words(count: Count) -> String {
         Count::Unknown => "unknown".to_owned(),
     }
 }
-
-
-

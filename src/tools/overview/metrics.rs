@@ -4,13 +4,13 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::monitor::{Board, Monitor, Patience};
+use super::monitor::{Freshness, Monitor, Snapshot};
 use super::{Count, Counts, Overview, QueueStatus};
 use crate::broker::backend::Remark;
 use crate::precompiled::Precompiled;
 
 /// The scrapes within 5 s share one count. Each waits for half of the usual time limit of Prometheus.
-const PATIENCE: Patience = Patience { pause: Duration::from_secs(5), wait: Duration::from_secs(5) };
+const FRESHNESS: Freshness = Freshness { max_age: Duration::from_secs(5), timeout: Duration::from_secs(5) };
 
 /// The name and the description of a gauge.
 type Gauge = (&'static str, &'static str);
@@ -185,17 +185,17 @@ impl QueueMetrics {
 
     async fn samples(&self) -> Vec<Sample> {
         let system = self.0.overview.broker.system();
-        self.0.read(PATIENCE, |board, now| samples(system, board, now)).await
+        self.0.read(FRESHNESS, |snapshot, now| samples(system, snapshot, now)).await
     }
 }
 
 /// Returns the samples of each gauge together, as the format demands.
-fn samples(system: &str, board: &Board, now: Instant) -> Vec<Sample> {
-    let is_up = board.is_up(now);
+fn samples(system: &str, snapshot: &Snapshot, now: Instant) -> Vec<Sample> {
+    let is_up = snapshot.is_up(now);
     let mut samples =
         vec![Sample { gauge: BROKER_UP, labels: vec![("system", system.to_owned())], value: is_up.into() }];
     if is_up {
-        samples.extend(board.queues.iter().flat_map(|status| samples_of_queue(system, status)));
+        samples.extend(snapshot.queues.iter().flat_map(|status| samples_of_queue(system, status)));
     }
     samples.sort_by_key(|sample| sample.gauge);
     samples

@@ -23,23 +23,23 @@ const SILENCE: Duration = Duration::from_secs(5);
 
 /// The needs of a caller.
 #[derive(Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct Freshness {
     /// The time for which a count is fresh enough.
-    pub(crate) pause: Duration,
+    pub(crate) max_age: Duration,
     /// The time for which the caller waits for a new count. After that, it gets the last one.
-    pub(crate) wait: Duration,
+    pub(crate) timeout: Duration,
 }
 
 pub(crate) struct Monitor {
     pub(super) overview: Overview,
     pub(crate) clock: Arc<dyn Clock>,
-    board: watch::Sender<Board>,
+    snapshot: watch::Sender<Snapshot>,
     counting: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 /// The latest knowledge about the queues. It keeps the queues of the last successful count.
 #[derive(Default)]
-pub(crate) struct Board {
+pub(crate) struct Snapshot {
     pub(crate) queues: Vec<QueueStatus>,
     /// The reason why the last count has failed as a whole.
     failure: Option<Error>,
@@ -61,38 +61,42 @@ impl Monitor {
         Self {
             clock: overview.broker.clock(),
             overview,
-            board: watch::Sender::default(),
+            snapshot: watch::Sender::default(),
             counting: Mutex::default(),
         }
     }
 
     /// Starts a count if one is due, waits for it, and passes the board and the time to `read`.
-    pub(crate) async fn read<T>(&self, patience: Patience, read: impl FnOnce(&Board, Instant) -> T) -> T {
+    pub(crate) async fn read<T>(
+        &self,
+        freshness: Freshness,
+        read: impl FnOnce(&Snapshot, Instant) -> T,
+    ) -> T {
         let now = self.clock.now();
-        if self.board.send_if_modified(|board| board.begin(now, patience.pause)) {
-            let (overview, board, clock) =
-                (self.overview.clone(), self.board.clone(), Arc::clone(&self.clock));
+        if self.snapshot.send_if_modified(|snapshot| snapshot.begin(now, freshness.max_age)) {
+            let (overview, snapshot, clock) =
+                (self.overview.clone(), self.snapshot.clone(), Arc::clone(&self.clock));
             let count = tokio::spawn(async move {
-                let (queues, ()) = tokio::join!(overview.read(), ping(&overview.broker, &board));
-                board.send_modify(|board| board.end(queues, clock.now()));
+                let (queues, ()) = tokio::join!(overview.read(), ping(&overview.broker, &snapshot));
+                snapshot.send_modify(|snapshot| snapshot.end(queues, clock.now()));
             });
             *self.counting.lock() = Some(AbortOnDropHandle::new(count));
         }
-        let (mut board, is_first) = (self.board.subscribe(), self.board.borrow().ended.is_none());
-        let counted = async { board.wait_for(|board| board.started_at.is_none()).await.is_ok() };
-        within(&*self.clock, if is_first { SILENCE } else { patience.wait }, counted).await;
-        read(&self.board.borrow(), self.clock.now())
+        let (mut snapshot, is_first) = (self.snapshot.subscribe(), self.snapshot.borrow().ended.is_none());
+        let counted = async { snapshot.wait_for(|snapshot| snapshot.started_at.is_none()).await.is_ok() };
+        within(&*self.clock, if is_first { SILENCE } else { freshness.timeout }, counted).await;
+        read(&self.snapshot.borrow(), self.clock.now())
     }
 }
 
-async fn ping(broker: &Broker, board: &watch::Sender<Board>) {
+async fn ping(broker: &Broker, snapshot: &watch::Sender<Snapshot>) {
     if broker.has_catalog() {
         let responds = broker.health().await == Health::Ready;
-        board.send_modify(|board| board.broker_responds = Some(responds));
+        snapshot.send_modify(|snapshot| snapshot.broker_responds = Some(responds));
     }
 }
 
-impl Board {
+impl Snapshot {
     /// Returns true if the caller must count now.
     fn begin(&mut self, now: Instant, wanted: Duration) -> bool {
         let is_due = self.started_at.is_none()
@@ -108,7 +112,7 @@ impl Board {
             Ok(mut queues) => {
                 self.histories.record(&mut queues, now);
                 // A server that hangs lets each queue wait in vain.
-                let is_silent = |status: &QueueStatus| status.counts.as_ref().is_err_and(is_no_answer);
+                let is_silent = |status: &QueueStatus| status.counts.as_ref().is_err_and(is_no_reply);
                 self.failure = queues
                     .first()
                     .filter(|_| queues.iter().all(is_silent))
@@ -189,7 +193,7 @@ pub(crate) struct Fault {
 }
 
 #[cfg(feature = "dashboard")]
-impl Board {
+impl Snapshot {
     /// Returns the sign that the broker itself is unreachable.
     pub(crate) fn outage(&self, now: Instant) -> Option<String> {
         let is_unreachable = |error: &&Error| {
@@ -246,7 +250,7 @@ fn remark(status: &QueueStatus) -> Option<(&str, String)> {
     Some((&status.queue, status.remark()?))
 }
 
-fn is_no_answer(error: &Error) -> bool {
+fn is_no_reply(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::Timeout | ErrorKind::Unauthorized | ErrorKind::Closed | ErrorKind::Other

@@ -5,11 +5,10 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use super::flow::{FAILING_MESSAGES, Meter, SHORTEST, WINDOW};
 use super::broker_history::Recent;
+use super::flow::{FAILING_MESSAGES, Meter, SHORTEST, WINDOW};
 use super::{Counts, QueueStatus, StuckReason, Verdict};
 use crate::broker::backend::{Count, Totals};
-
 
 /// The facts besides its counts on which the verdict about a queue depends.
 #[derive(Debug, Clone, Copy, Default)]
@@ -89,7 +88,7 @@ pub(super) struct Tracker {
     /// The time since the last gap in the counts, as while no page was open.
     observed: Streak,
     /// The time between the last two counts.
-    pace: Duration,
+    interval: Duration,
     /// True if the last two counts differ by any sign of a settlement.
     has_moved: bool,
     /// The queue has had a backlog, and has shown no sign of a settlement.
@@ -158,8 +157,8 @@ impl Tracker {
         self.is_new_retry =
             last.signs.retry_wait.is_none() || is_replaced(last.signs.retry_wait, signs.retry_wait, elapsed);
         self.watched += elapsed;
-        self.observed.extend_if(elapsed <= self.pace.max(SHORTEST) * GAP, elapsed);
-        self.pace = elapsed;
+        self.observed.extend_if(elapsed <= self.interval.max(SHORTEST) * GAP, elapsed);
+        self.interval = elapsed;
         self.quiet.extend_if(is_quiet, attended);
         self.untouched
             .extend_if(is_quiet && counts.known_ready() > 0 && counts.in_flight.value() == Some(0), attended);

@@ -8,122 +8,43 @@ use std::time::Duration;
 use futures::future::{BoxFuture, select};
 use tokio::task;
 
-use super::calls::Caller;
-use crate::testing::crash_test::faulty::{Faulty, Injector};
-use super::gates::{Stop, pass, stop_if_crashed};
-use crate::testing::crash_test::plan::Fault;
-use super::{InstanceId, State, World};
+use super::gates::{GateKind, stop_if_crashed, wait_at_gate};
+use super::{Caller, Delivery, InstanceId, State, World};
 use crate::clock::{Clock, after};
 use crate::drivers::memory::{Interceptor, MemoryDriver};
 use crate::engine::{Action, Driver, Engine, Fetch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
-
-
-
-/// The delay of the first late message of a plan. The clock moves only when all other messages are handled.
-const LATENESS: Duration = Duration::from_millis(100);
-
-/// A message that an instance has not settled yet.
-pub(in crate::testing::crash_test) struct Delivery {
-    pub(in crate::testing::crash_test) instance: InstanceId,
-    /// The place of the message in the trace.
-    number: usize,
-    message: Message,
-    /// False while a further delivery waits for its instance.
-    is_fetched: bool,
-}
-
-impl Delivery {
-    pub(in crate::testing::crash_test) fn new(instance: InstanceId, number: usize, message: Message) -> Self {
-        Self { instance, number, message, is_fetched: true }
-    }
-}
-
-impl State {
-    /// Returns the token of the oldest delivery of a message to an instance.
-    pub(in crate::testing::crash_test) fn find_token(&self, instance: InstanceId, message: usize) -> Option<u64> {
-        let mut deliveries = self.deliveries.iter();
-        deliveries
-            .find(|(_, delivery)| delivery.instance == instance && delivery.number == message)
-            .map(|(token, _)| *token)
-    }
-}
-
-impl World {
-    /// Hands the message of a call to the second instance, or to the only one. Returns the token of the new delivery.
-    ///
-    /// Returns `None` if the message is not in flight on the memory broker.
-    pub(in crate::testing::crash_test) fn deliver_again(
-        &self,
-        state: &mut State,
-        call: u64,
-        number: usize,
-        ends_first: bool,
-    ) -> Option<u64> {
-        let first = state.calls.get(&call).map(|call| call.instance).filter(|first| !first.is_second)?;
-        let queue = &state.trace.messages[number].queue;
-        let token = state.find_token(first, number)?;
-        let (message, token) = self.memory.queue(queue).deliver_again(token, ends_first)?;
-        let instance = InstanceId { is_second: self.options.has_second_instance, ..first };
-        self.hand_over(state, token, Delivery::new(instance, number, message));
-        Some(token)
-    }
-
-    /// Lets the next fetch of its instance return a delivery.
-    pub(in crate::testing::crash_test) fn hand_over(&self, state: &mut State, token: u64, delivery: Delivery) {
-        state.deliveries.insert(token, Delivery { is_fetched: false, ..delivery });
-        self.handed.notify_waiters();
-    }
-
-    /// Returns the delay of a message that is fetched for the first time, if the plan makes it late.
-    fn lateness(&self, state: &mut State, number: usize) -> Option<Duration> {
-        let seen = &mut state.trace.messages[number];
-        seen.unfetched = seen.unfetched.checked_sub(1)?;
-        if !self.baseline.may_be_late(number, &seen.queue) {
-            return None;
-        }
-        let delays = |fault: &Fault| matches!(*fault, Fault::Late(late) if late == number || self.baseline.follows(number, late));
-        let rank = self.plan.faults.iter().rposition(delays)?;
-        if state.take_fault(Fault::Late(number)) {
-            let has_key = self.baseline.messages.get(number).is_some_and(|seen| seen.key.is_some());
-            let others = if has_key { "the messages with other keys" } else { "the others" };
-            state
-                .trace
-                .faults
-                .push(format!("The broker delivers {} after {others}.", state.trace.name(number)));
-        }
-        Some(LATENESS * (rank as u32 + 1))
-    }
-}
+use crate::testing::crash_test::faulty::{Faulty, Injector};
+use crate::testing::crash_test::plan::Fault;
 
 /// Connects the memory broker with the run of the current thread.
-pub(in crate::testing::crash_test) struct Interception;
+pub(super) struct Interception;
 
 impl Interceptor for Interception {
     fn source(&self, driver: MemoryDriver, clock: Arc<dyn Clock>) -> Arc<dyn MessageSource> {
         let Some(world) = World::current() else { return Arc::new(Engine::new(driver, clock)) };
         let (queue, instance) = (driver.queue_name().to_owned(), world.lock().current.instance);
         world.lock().consumed.insert(queue.clone());
-        Arc::new(Engine::new(Faulty::new(driver, Link { world, instance, queue }), clock))
+        Arc::new(Engine::new(Faulty::new(driver, Connection { world, instance, queue }), clock))
     }
 
     fn before_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(pass_publish(Stop::BeforePublish(destination.to_owned()), ErrorKind::Disconnected))
+        Box::pin(wait_at_publish(GateKind::BeforePublish(destination.to_owned()), ErrorKind::Disconnected))
     }
 
     fn after_publish<'a>(&self, destination: &'a str) -> BoxFuture<'a, Result<()>> {
         if let Some(world) = World::current() {
             world.note_traffic(&mut world.lock());
         }
-        Box::pin(pass_publish(Stop::AfterPublish(destination.to_owned()), ErrorKind::Timeout))
+        Box::pin(wait_at_publish(GateKind::AfterPublish(destination.to_owned()), ErrorKind::Timeout))
     }
 }
 
 /// Waits at a gate of a publish. Returns an error of this kind if the plan lets it fail there.
-async fn pass_publish(stop: Stop, kind: ErrorKind) -> Result<()> {
-    if pass(|| stop).await {
+async fn wait_at_publish(stop: GateKind, kind: ErrorKind) -> Result<()> {
+    if wait_at_gate(|| stop).await {
         Ok(())
     } else {
         Err(Error::new(kind, "publish").with_message("the crash test simulated a lost connection"))
@@ -131,15 +52,15 @@ async fn pass_publish(stop: Stop, kind: ErrorKind) -> Result<()> {
 }
 
 /// The connection of an instance to a queue.
-struct Link {
+struct Connection {
     world: Arc<World>,
     instance: InstanceId,
     queue: String,
 }
 
-impl Link {
+impl Connection {
     /// Returns the further deliveries that wait for this source.
-    fn handed<'a>(&self, state: &'a mut State) -> impl Iterator<Item = (&'a u64, &'a mut Delivery)> {
+    fn injected<'a>(&self, state: &'a mut State) -> impl Iterator<Item = (&'a u64, &'a mut Delivery)> {
         let State { deliveries, trace, .. } = state;
         deliveries.iter_mut().filter(|(_, delivery)| {
             !delivery.is_fetched
@@ -148,14 +69,14 @@ impl Link {
         })
     }
 
-    fn fetch_handed(&self, max: usize) -> Vec<(Message, u64)> {
+    fn fetch_injected(&self, max: usize) -> Vec<(Message, u64)> {
         let mut state = self.world.lock();
         self.world.complete_start(&mut state, self.instance);
-        let handed = self.handed(&mut state).take(max).map(|(token, delivery)| {
+        let injected = self.injected(&mut state).take(max).map(|(token, delivery)| {
             delivery.is_fetched = true;
             (delivery.message.clone(), *token)
         });
-        handed.collect()
+        injected.collect()
     }
 
     /// Keeps the messages that are on time, and returns the actions that delay the others.
@@ -194,7 +115,7 @@ impl Link {
     }
 
     /// Returns the action that the broker carries out in place of the requested one, and the fault that has changed it.
-    fn distort(&self, token: u64, action: &Action) -> (Action, Option<String>) {
+    fn inject_fault(&self, token: u64, action: &Action) -> (Action, Option<String>) {
         let mut state = self.world.lock();
         let (Action::Remove, Some(delivery)) = (action, state.deliveries.get(&token)) else {
             return (action.clone(), None);
@@ -261,12 +182,12 @@ impl Link {
     }
 }
 
-impl<D: Driver<Token = u64>> Injector<D> for Link {
+impl<D: Driver<Token = u64>> Injector<D> for Connection {
     async fn fetch(&self, driver: &D, request: Fetch) -> Result<Vec<(Message, u64)>> {
         stop_if_crashed(&self.world, self.instance).await;
-        let handed = self.fetch_handed(request.max);
-        if !handed.is_empty() || self.instance.is_second {
-            return Ok(handed);
+        let injected = self.fetch_injected(request.max);
+        if !injected.is_empty() || self.instance.is_second {
+            return Ok(injected);
         }
         loop {
             let mut fetched = driver.fetch(request).await?;
@@ -284,7 +205,7 @@ impl<D: Driver<Token = u64>> Injector<D> for Link {
     async fn settle(&self, driver: &D, batch: &[(u64, Action)]) -> Result<Vec<Result<()>>> {
         stop_if_crashed(&self.world, self.instance).await;
         let distorted = batch.iter().map(|(token, action)| {
-            let (action, fault) = self.distort(*token, action);
+            let (action, fault) = self.inject_fault(*token, action);
             ((*token, action), fault)
         });
         let (batch, faults): (Vec<_>, Vec<_>) = distorted.unzip();
@@ -296,19 +217,19 @@ impl<D: Driver<Token = u64>> Injector<D> for Link {
     }
 
     async fn wait(&self, driver: &D) {
-        let handed = async {
+        let injected = async {
             loop {
-                let handed = self.world.handed.notified();
-                if self.handed(&mut self.world.lock()).next().is_some() {
+                let injected = self.world.injected.notified();
+                if self.injected(&mut self.world.lock()).next().is_some() {
                     return;
                 }
-                handed.await;
+                injected.await;
             }
         };
         if self.instance.is_second {
-            handed.await;
+            injected.await;
         } else {
-            select(pin!(handed), pin!(driver.wait())).await;
+            select(pin!(injected), pin!(driver.wait())).await;
         }
     }
 

@@ -1,22 +1,17 @@
 //! The places at which the service stands still until the scheduler lets it continue, or crashes it.
 
-
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
-use crate::testing::crash_test::plan::{Site, Fault};
-use super::{InstanceId, State, World};
+use super::{Caller, Hold, InstanceId, State, World};
 use crate::clock::Clock;
-use super::calls::Caller;
-use crate::testing::crash_test::world::{Hold, State, World};
-
-
+use crate::testing::crash_test::plan::{Fault, Site};
 
 /// The reason for a gate.
 #[derive(PartialEq)]
-pub(in crate::testing::crash_test) enum Stop {
+pub(super) enum GateKind {
     /// A call is about to begin.
     Start,
     /// A wait has ended that was no point, such as one for a database.
@@ -26,97 +21,7 @@ pub(in crate::testing::crash_test) enum Stop {
     AfterPublish(String),
 }
 
-/// A closed gate.
-pub(in crate::testing::crash_test) struct Gate {
-    id: u64,
-    pub(in crate::testing::crash_test) call: Option<u64>,
-    stop: Stop,
-    /// `None` if no fault can happen here.
-    site: Option<Site>,
-    /// True if the service must first react to a fault that has happened here.
-    pub(in crate::testing::crash_test) opens_last: bool,
-    waker: Waker,
-}
-
-/// The place of a future at a gate. Dropping it removes the gate.
-pub(in crate::testing::crash_test) struct Ticket {
-    world: Arc<World>,
-    instance: InstanceId,
-    id: u64,
-}
-
-impl Ticket {
-    /// Closes a gate in front of the current code.
-    pub(in crate::testing::crash_test) fn new(world: &Arc<World>, stop: Stop) -> Self {
-        let mut state = world.lock();
-        let (id, instance, call) = (state.new_id(), state.current.instance, state.current_call());
-        if !state.has_crashed(instance) {
-            let site = if stop == Stop::Start { None } else { next_site(world, &mut state, call, &stop) };
-            state.gates.push(Gate { id, call, stop, site, opens_last: false, waker: Waker::noop().clone() });
-            state.steps += 1;
-            world.moved.notify_waiters();
-        }
-        Self { world: Arc::clone(world), instance, id }
-    }
-
-    pub(in crate::testing::crash_test) fn poll(&self, context: &Context<'_>) -> Poll<()> {
-        let mut state = self.world.lock();
-        if let Some(gate) = state.gates.iter_mut().find(|gate| gate.id == self.id) {
-            gate.waker.clone_from(context.waker());
-            return Poll::Pending;
-        }
-        if state.has_crashed(self.instance) { Poll::Pending } else { Poll::Ready(()) }
-    }
-}
-
-impl Drop for Ticket {
-    fn drop(&mut self) {
-        self.world.lock().gates.retain(|gate| gate.id != self.id);
-    }
-}
-
-/// Waits at a gate, if this thread runs a service under test. Returns false if the publish at this gate must fail.
-pub(in crate::testing::crash_test) async fn pass(stop: impl FnOnce() -> Stop) -> bool {
-    let Some(world) = World::current().filter(|world| !world.lock().current.is_condition) else {
-        return true;
-    };
-    let ticket = Ticket::new(&world, stop());
-    poll_fn(|context| ticket.poll(context)).await;
-    !world.lock().failed_gates.remove(&ticket.id)
-}
-
-/// Never returns if the instance has crashed.
-pub(in crate::testing::crash_test) async fn stop_if_crashed(world: &World, instance: InstanceId) {
-    let has_crashed = world.lock().has_crashed(instance);
-    if has_crashed {
-        pending().await
-    }
-}
-
-/// Counts a wait, and adds it to the trace.
-fn next_site(world: &World, state: &mut State, call: Option<u64>, stop: &Stop) -> Option<Site> {
-    let (site, is_new) = match call.and_then(|call| state.calls.get_mut(&call)) {
-        Some(call) => (call.next_site()?, true),
-        None => {
-            state.task_points += 1;
-            // A task that polls passes the same points again and again, and one crash at each is enough.
-            let is_polling = world.clock.now() > state.last_traffic;
-            (Site::Task(state.task_points), !is_polling || state.polled.insert(stop.describe(0)))
-        }
-    };
-    if is_new {
-        state.trace.points += 1;
-        state.trace.sites.push(site);
-        match stop {
-            Stop::BeforePublish(_) => state.trace.before_publishes.push(site),
-            Stop::AfterPublish(_) => state.trace.after_publishes.push(site),
-            Stop::Start | Stop::Wait | Stop::Point(_) => {}
-        }
-    }
-    Some(site)
-}
-
-impl Stop {
+impl GateKind {
     fn describe(&self, wait: usize) -> String {
         match self {
             Self::Start => "before the call".to_owned(),
@@ -128,50 +33,140 @@ impl Stop {
     }
 }
 
+/// A closed gate.
+pub(super) struct Gate {
+    id: u64,
+    pub(super) call: Option<u64>,
+    kind: GateKind,
+    /// `None` if no fault can happen here.
+    site: Option<Site>,
+    /// True if the service must first react to a fault that has happened here.
+    pub(super) opens_last: bool,
+    waker: Waker,
+}
+
+/// The place of a future at a gate. Dropping it removes the gate.
+pub(super) struct GateWaiter {
+    world: Arc<World>,
+    instance: InstanceId,
+    id: u64,
+}
+
+impl GateWaiter {
+    /// Closes a gate in front of the current code.
+    pub(super) fn new(world: &Arc<World>, kind: GateKind) -> Self {
+        let mut state = world.lock();
+        let (id, instance, call) = (state.new_id(), state.current.instance, state.current_call());
+        if !state.has_crashed(instance) {
+            let site = if kind == GateKind::Start { None } else { next_site(world, &mut state, call, &kind) };
+            state.gates.push(Gate { id, call, kind, site, opens_last: false, waker: Waker::noop().clone() });
+            state.steps += 1;
+            world.moved.notify_waiters();
+        }
+        Self { world: Arc::clone(world), instance, id }
+    }
+
+    pub(super) fn poll(&self, context: &Context<'_>) -> Poll<()> {
+        let mut state = self.world.lock();
+        if let Some(gate) = state.gates.iter_mut().find(|gate| gate.id == self.id) {
+            gate.waker.clone_from(context.waker());
+            return Poll::Pending;
+        }
+        if state.has_crashed(self.instance) { Poll::Pending } else { Poll::Ready(()) }
+    }
+}
+
+impl Drop for GateWaiter {
+    fn drop(&mut self) {
+        self.world.lock().gates.retain(|gate| gate.id != self.id);
+    }
+}
+
+/// Waits at a gate, if this thread runs a service under test. Returns false if the publish at this gate must fail.
+pub(super) async fn wait_at_gate(kind: impl FnOnce() -> GateKind) -> bool {
+    let Some(world) = World::current().filter(|world| !world.lock().current.is_condition) else {
+        return true;
+    };
+    let waiter = GateWaiter::new(&world, kind());
+    poll_fn(|context| waiter.poll(context)).await;
+    !world.lock().failed_gates.remove(&waiter.id)
+}
+
+/// Never returns if the instance has crashed.
+pub(super) async fn stop_if_crashed(world: &World, instance: InstanceId) {
+    let has_crashed = world.lock().has_crashed(instance);
+    if has_crashed {
+        pending().await
+    }
+}
+
+/// Counts a wait, and adds it to the trace.
+fn next_site(world: &World, state: &mut State, call: Option<u64>, kind: &GateKind) -> Option<Site> {
+    let (site, is_new) = match call.and_then(|call| state.calls.get_mut(&call)) {
+        Some(call) => (call.next_site()?, true),
+        None => {
+            state.task_points += 1;
+            // A task that polls passes the same points again and again, and one crash at each is enough.
+            let is_polling = world.clock.now() > state.last_traffic;
+            (Site::Task(state.task_points), !is_polling || state.polled.insert(kind.describe(0)))
+        }
+    };
+    if is_new {
+        state.trace.points += 1;
+        state.trace.sites.push(site);
+        match kind {
+            GateKind::BeforePublish(_) => state.trace.before_publishes.push(site),
+            GateKind::AfterPublish(_) => state.trace.after_publishes.push(site),
+            GateKind::Start | GateKind::Wait | GateKind::Point(_) => {}
+        }
+    }
+    Some(site)
+}
+
 impl State {
     /// Returns the places of the gates that may open, oldest first.
-    pub(in crate::testing::crash_test) fn free_gates(&self) -> Vec<usize> {
+    pub(super) fn free_gates(&self) -> Vec<usize> {
         let is_held = |gate: &Gate| self.holds.iter().any(|hold| Some(hold.call) == gate.call);
         // A broker keeps the order of the publishes that one caller has started together.
-        let overtakes = |place: usize, gate: &Gate| {
-            matches!(gate.stop, Stop::BeforePublish(_))
-                && self.gates[..place].iter().any(|other| other.call == gate.call && other.stop == gate.stop)
+        let overtakes = |index: usize, gate: &Gate| {
+            matches!(gate.kind, GateKind::BeforePublish(_))
+                && self.gates[..index].iter().any(|other| other.call == gate.call && other.kind == gate.kind)
         };
         let gates = self.gates.iter().enumerate();
-        let free = gates.filter(|(place, gate)| !is_held(gate) && !overtakes(*place, gate));
+        let free = gates.filter(|(index, gate)| !is_held(gate) && !overtakes(*index, gate));
         let (last, first): (Vec<_>, Vec<_>) =
-            free.map(|(place, _)| place).partition(|place| self.gates[*place].opens_last);
+            free.map(|(index, _)| index).partition(|index| self.gates[*index].opens_last);
         if first.is_empty() { last } else { first }
     }
 
-    pub(in crate::testing::crash_test) fn describe_gate(&self, place: usize) -> String {
-        let gate = &self.gates[place];
+    pub(super) fn describe_gate(&self, index: usize) -> String {
+        let gate = &self.gates[index];
         match gate.site {
             Some(Site::Call { message, call, wait }) => {
-                format!("{} in {}", gate.stop.describe(wait), self.describe_call(message, call))
+                format!("{} in {}", gate.kind.describe(wait), self.describe_call(message, call))
             }
-            _ => format!("{} outside of a handler", gate.stop.describe(0)),
+            _ => format!("{} outside of a handler", gate.kind.describe(0)),
         }
     }
 
     /// Describes the newest gate, for a run that does not end.
-    pub(in crate::testing::crash_test) fn describe_last_gate(&self) -> Option<String> {
-        self.gates.len().checked_sub(1).map(|place| self.describe_gate(place))
+    pub(super) fn describe_last_gate(&self) -> Option<String> {
+        self.gates.len().checked_sub(1).map(|index| self.describe_gate(index))
     }
 }
 
 /// Opens a gate, unless the plan has a fault there.
-pub(in crate::testing::crash_test) fn open(world: &World, place: usize) {
-    let site = world.lock().gates[place].site;
+pub(super) fn open(world: &World, index: usize) {
+    let site = world.lock().gates[index].site;
     if let Some(site) = site {
-        let at = AtGate { world, place, site };
+        let at = AtGate { world, index, site };
         if at.crash() || at.end_lease() || at.interrupt() || at.slow_down() || at.cut_off() || at.overtake() {
             return;
         }
         at.fail_publish();
     }
     let mut state = world.lock();
-    let gate = state.gates.remove(place);
+    let gate = state.gates.remove(index);
     state.note_step(gate.call);
     drop(state);
     world.is_opening.store(true, Ordering::Relaxed);
@@ -180,16 +175,14 @@ pub(in crate::testing::crash_test) fn open(world: &World, place: usize) {
 }
 
 /// Returns true while a gate wakes its future. Another thread has no run, so its wake-ups never count as those of a gate.
-pub(in crate::testing::crash_test) fn is_opening() -> bool {
+pub(super) fn is_opening() -> bool {
     World::current().is_some_and(|world| world.is_opening.load(Ordering::Relaxed))
 }
-
-// JOINED: The faults that happen where the service waits.
 
 /// A gate that is about to open. A method returns true if its fault has happened, and the gate stays closed for now.
 struct AtGate<'a> {
     world: &'a World,
-    place: usize,
+    index: usize,
     site: Site,
 }
 
@@ -199,7 +192,7 @@ impl AtGate<'_> {
         if !state.take_fault(Fault::Crash(self.site)) {
             return false;
         }
-        let moment = state.describe_gate(self.place);
+        let moment = state.describe_gate(self.index);
         state.crash(&moment);
         true
     }
@@ -223,27 +216,27 @@ impl AtGate<'_> {
             return false;
         }
         let token =
-            state.gates[self.place].call.and_then(|call| state.calls.get(&call)?.cancellation.clone());
+            state.gates[self.index].call.and_then(|call| state.calls.get(&call)?.cancellation.clone());
         drop(state);
         token.inspect(|token| token.cancel());
-        self.stand_still();
+        self.skip_longest_delay();
         true
     }
 
     /// Delivers the message of the call again. `event` begins the description of the fault.
     fn take_message_back(&self, state: &mut State, event: &str) -> bool {
-        let (Some(call), Site::Call { message, .. }) = (state.gates[self.place].call, self.site) else {
+        let (Some(call), Site::Call { message, .. }) = (state.gates[self.index].call, self.site) else {
             return false;
         };
         let Some(token) = self.world.deliver_again(state, call, message, true) else { return false };
-        let moment = state.describe_gate(self.place);
+        let moment = state.describe_gate(self.index);
         let receiver = if self.world.options.has_second_instance { "A second" } else { "The same" };
         state.trace.faults.push(format!(
             "{event} {moment}. {receiver} instance gets the message, and the first call continues later."
         ));
         state.restart.expects_error = true;
         if self.world.options.has_second_instance {
-            state.holds.push(Hold { call, token, lasts: true });
+            state.holds.push(Hold { call, token, until_settled: true });
         }
         true
     }
@@ -257,18 +250,20 @@ impl AtGate<'_> {
         if !self.pass_another_message(Fault::Overtaken, &wait) {
             return false;
         }
-        self.stand_still();
+        self.skip_longest_delay();
         true
     }
 
     /// Lets the second instance handle the message that the plan names. `wait` describes what the first one does meanwhile.
     fn pass_another_message(&self, fault: fn(Site, usize) -> Fault, wait: &str) -> bool {
         let mut state = self.world.lock();
-        let Some(call) = state.gates[self.place].call else { return false };
-        let Some(other) = self.world.meet(&mut state, call, |other| fault(self.site, other), true) else {
+        let Some(call) = state.gates[self.index].call else { return false };
+        let Some(other) =
+            self.world.deliver_to_second(&mut state, call, |other| fault(self.site, other), true)
+        else {
             return false;
         };
-        let moment = state.describe_gate(self.place);
+        let moment = state.describe_gate(self.index);
         state
             .trace
             .faults
@@ -281,39 +276,41 @@ impl AtGate<'_> {
         if !state.take_fault(Fault::Slow(self.site)) {
             return false;
         }
-        let moment = state.describe_gate(self.place);
+        let moment = state.describe_gate(self.index);
         let delay = self.world.options.longest_delay;
         state.trace.faults.push(format!("The service stalls for {delay:?} {moment}."));
         drop(state);
-        self.stand_still();
+        self.skip_longest_delay();
         true
     }
 
-    fn stand_still(&self) {
+    fn skip_longest_delay(&self) {
         let mut state = self.world.lock();
-        state.gates[self.place].opens_last = true;
+        state.gates[self.index].opens_last = true;
         // A loop may end at its own timeout.
         state.restart.expects_error = true;
         drop(state);
-        self.world.stand_still();
+        self.world.skip_longest_delay();
     }
 
     /// Lets the publish fail that the gate belongs to. The gate opens anyway.
     fn fail_publish(&self) {
         let state = &mut *self.world.lock();
-        let (fault, effect) = match state.gates[self.place].stop {
-            Stop::BeforePublish(_) => (Fault::RefusedPublish(self.site), "and the message is not stored"),
-            Stop::AfterPublish(_) => (Fault::UnconfirmedPublish(self.site), "although the message is stored"),
-            Stop::Start | Stop::Wait | Stop::Point(_) => return,
+        let (fault, effect) = match state.gates[self.index].kind {
+            GateKind::BeforePublish(_) => (Fault::RefusedPublish(self.site), "and the message is not stored"),
+            GateKind::AfterPublish(_) => {
+                (Fault::UnconfirmedPublish(self.site), "although the message is stored")
+            }
+            GateKind::Start | GateKind::Wait | GateKind::Point(_) => return,
         };
         if !state.take_fault(fault) {
             return;
         }
-        let gate = &state.gates[self.place];
+        let gate = &state.gates[self.index];
         state.failed_gates.insert(gate.id);
         let mut text = format!(
             "The connection breaks {}. The publish fails, {effect}.",
-            state.describe_gate(self.place)
+            state.describe_gate(self.index)
         );
         if gate
             .call
@@ -326,6 +323,3 @@ impl AtGate<'_> {
         state.trace.faults.push(text);
     }
 }
-
-
-

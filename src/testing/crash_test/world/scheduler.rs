@@ -1,29 +1,25 @@
 //! Drives one run. Whenever all tasks wait, it opens a gate, moves the clock, or waits for real I/O.
 
-use std::fmt::Write as _;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 use std::any::Any;
+use std::fmt::Write as _;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::LocalBoxFuture;
 use futures::task::AtomicWaker;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::yield_now;
 
-use super::{gates, InstanceId, State, World};
-use crate::testing::crash_test::random::Random;
-use crate::broker::Broker;
+use super::calls::Gated;
+use super::{Caller, InstanceId, State, World, gates};
 use crate::clock::{Clock, SystemClock, after, within};
-use super::calls::{Caller, Watched};
-
-
-
+use crate::testing::crash_test::random::Random;
+use crate::testing::crash_test::{Condition, Service, Starting};
 
 /// The time without traffic, on the clock of the broker, after which a run with empty queues ends.
 const QUIET: Duration = Duration::from_secs(5);
@@ -40,13 +36,10 @@ const LONGEST_JUMP: Duration = Duration::from_secs(86_400);
 /// The number of jumps of the clock after which held calls continue. The second instance may be waiting for them.
 const MAX_JUMPS_IN_HOLD: u32 = 50;
 
-/// The user's functions, with the state of this run.
-pub(in crate::testing::crash_test) struct Service {
-    pub(in crate::testing::crash_test) start: Box<dyn Fn(Broker) -> Starting + Send>,
-    pub(in crate::testing::crash_test) until: Option<Box<dyn Fn() -> Condition + Send>>,
-}
+/// The real time after which the other instance gets its turn, although tasks still run.
+const LONGEST_TURN: Duration = Duration::from_millis(200);
 
-enum Move {
+enum Step {
     Open(usize),
     Jump,
     WaitForIo,
@@ -71,7 +64,7 @@ struct Scheduler {
 }
 
 /// Runs the service on this thread until its work is done, and then ends it. Returns the reason if that fails.
-pub(in crate::testing::crash_test) fn run(world: Arc<World>, service: Service) -> Result<(), String> {
+pub(super) fn run(world: Arc<World>, service: Service) -> Result<(), String> {
     world.enter();
     let (now, seed) = (SystemClock.now(), world.plan.seed);
     let deadline = after(now, world.options.timeout);
@@ -92,21 +85,21 @@ impl Scheduler {
                 self.world.restart();
                 continue;
             }
-            let next = self.next_move();
+            let next = self.next_step();
             let restart = self.world.lock().restart.due;
-            if let (Move::Jump | Move::Finish, Some(restart)) = (&next, restart) {
+            if let (Step::Jump | Step::Finish, Some(restart)) = (&next, restart) {
                 self.world.clock.step(restart);
                 continue;
             }
             match next {
-                Move::Finish if self.is_finished()? => return Ok(()),
+                Step::Finish if self.is_finished()? => return Ok(()),
                 _ if SystemClock.now() >= deadline => return Err(self.explain_timeout()),
-                Move::Finish => {}
-                Move::Open(place) => gates::open(&self.world, place),
-                Move::Jump => self.jump(),
-                Move::WaitForIo => self.wait_for_io(),
-                Move::Stall => self.stall(),
-                Move::EndHolds => self.world.lock().holds.clear(),
+                Step::Finish => {}
+                Step::Open(index) => gates::open(&self.world, index),
+                Step::Jump => self.jump(),
+                Step::WaitForIo => self.wait_for_io(),
+                Step::Stall => self.stall(),
+                Step::EndHolds => self.world.lock().holds.clear(),
             }
         }
     }
@@ -163,18 +156,18 @@ impl Scheduler {
         Ok(())
     }
 
-    fn next_move(&mut self) -> Move {
+    fn next_step(&mut self) -> Step {
         let (mut state, now) = (self.world.lock(), SystemClock.now());
         // Replies come first, so that the choice among the gates does not depend on their speed.
         if state.trace.has_io
             && !state.gates.is_empty()
             && state.waiting_calls().any(|call| !call.is_overdue(now))
         {
-            return Move::WaitForIo;
+            return Step::WaitForIo;
         }
         let free = state.free_gates();
-        if let Some(place) = self.random.as_mut().map_or(free.first(), |random| random.choose(&free)) {
-            return Move::Open(*place);
+        if let Some(index) = self.random.as_mut().map_or(free.first(), |random| random.choose(&free)) {
+            return Step::Open(*index);
         }
         let is_sleeping = state.calls.values().any(|call| !call.sleeps.is_empty());
         let is_waiting = state.waiting_calls().next().is_some();
@@ -182,21 +175,21 @@ impl Scheduler {
             // The second instance can need time, as for a batch. If it only waits, it needs a lock of the held call.
             self.jumps_in_hold += 1;
             if self.jumps_in_hold <= MAX_JUMPS_IN_HOLD && (is_sleeping || !is_waiting) {
-                return Move::Jump;
+                return Step::Jump;
             }
             self.jumps_in_hold = 0;
-            return Move::EndHolds;
+            return Step::EndHolds;
         }
         self.jumps_in_hold = 0;
         if is_waiting && !is_sleeping {
             state.trace.has_io = true;
-            Move::Stall
+            Step::Stall
         } else if state.trace.has_io && state.waiting_calls().any(|call| !call.is_overdue(now)) {
-            Move::WaitForIo
+            Step::WaitForIo
         } else if is_sleeping || self.unfinished(&state).next().is_some() {
-            Move::Jump
+            Step::Jump
         } else {
-            Move::Finish
+            Step::Finish
         }
     }
 
@@ -305,59 +298,16 @@ fn explain_start(instance: InstanceId, error: &str) -> String {
     }
 }
 
-// JOINED: One process of the service. It has its own runtime, because only the end of a runtime stops every task that a handler spawns.
-
-/// The real time after which the other instance gets its turn, although tasks still run.
-const LONGEST_TURN: Duration = Duration::from_millis(200);
-
-/// The future of the start function. Its value keeps the service alive.
-pub(in crate::testing::crash_test) type Starting = LocalBoxFuture<'static, Result<Box<dyn Any>, String>>;
-
-/// The future of the condition of `until`.
-pub(in crate::testing::crash_test) type Condition = LocalBoxFuture<'static, Result<bool, String>>;
-
 /// The tasks of an instance run only during [`run_until_idle`](Self::run_until_idle) and [`wait`](Self::wait).
-pub(in crate::testing::crash_test) struct Instance {
-    pub(in crate::testing::crash_test) id: InstanceId,
+struct Instance {
+    id: InstanceId,
     runtime: Runtime,
     idle: Arc<Idle>,
-    pub(in crate::testing::crash_test) local: Local,
-}
-
-/// The futures that are no tasks, so that they need not be `Send`.
-pub(in crate::testing::crash_test) struct Local {
-    world: Arc<World>,
-    starting: Option<Watched<Starting>>,
-    pub(in crate::testing::crash_test) started: Option<Result<Box<dyn Any>, String>>,
-    pub(in crate::testing::crash_test) condition: Option<Condition>,
-    pub(in crate::testing::crash_test) verdict: Option<Result<bool, String>>,
-}
-
-/// Set when the runtime has no task to run.
-#[derive(Default)]
-struct Idle {
-    is_idle: AtomicBool,
-    waker: AtomicWaker,
-}
-
-/// Counts the threads of `spawn_blocking` of all instances. A crash cannot stop them, so it waits for them.
-#[derive(Default)]
-pub(in crate::testing::crash_test) struct Threads {
-    spawned: AtomicUsize,
-    ended: Mutex<usize>,
-    changed: Condvar,
-}
-
-impl Threads {
-    /// Returns false if a thread still runs after `limit`.
-    pub(in crate::testing::crash_test) fn wait_for_end(&self, limit: Duration) -> bool {
-        let is_running = |ended: &mut usize| *ended < self.spawned.load(Ordering::SeqCst);
-        !self.changed.wait_while_for(&mut self.ended.lock(), is_running, limit).timed_out()
-    }
+    local: Local,
 }
 
 impl Instance {
-    pub(in crate::testing::crash_test) fn start(
+    fn start(
         world: &Arc<World>,
         id: InstanceId,
         threads: &Arc<Threads>,
@@ -385,14 +335,14 @@ impl Instance {
             .build()
             .map_err(|error| format!("The runtime for the service could not be created: {error}"))?;
         world.begin_call(&mut world.lock(), id, Caller::Start, &[]);
-        let starting = Some(Watched::new(world, None, starting));
+        let starting = Some(Gated::new(world, None, starting));
         let local =
             Local { world: Arc::clone(world), starting, started: None, condition: None, verdict: None };
         Ok(Self { id, runtime, idle, local })
     }
 
     /// Runs the tasks until they all wait.
-    pub(in crate::testing::crash_test) fn run_until_idle(&mut self) {
+    fn run_until_idle(&mut self) {
         let idle = Arc::clone(&self.idle);
         self.run(LONGEST_TURN, async move {
             // The runtime looks at its sockets and timers after a yield.
@@ -407,7 +357,7 @@ impl Instance {
     }
 
     /// Runs the tasks until a call has moved, for at most `limit` of real time.
-    pub(in crate::testing::crash_test) fn wait(&mut self, limit: Duration) {
+    fn wait(&mut self, limit: Duration) {
         let world = Arc::clone(&self.local.world);
         self.run(limit, world.moved.notified());
     }
@@ -423,7 +373,7 @@ impl Instance {
     }
 
     /// Drops all tasks. The generation has ended before, so their destructors reach neither the broker nor a point.
-    pub(in crate::testing::crash_test) fn kill(self) {
+    fn kill(self) {
         let Self { id, runtime, local, .. } = self;
         local.world.lock().current.instance = id;
         {
@@ -433,6 +383,15 @@ impl Instance {
         // A thread of this instance can wait for a lock of the other one, so `Threads` waits when both are gone.
         runtime.shutdown_background();
     }
+}
+
+/// The futures that are no tasks, so that they need not be `Send`.
+struct Local {
+    world: Arc<World>,
+    starting: Option<Gated<Starting>>,
+    started: Option<Result<Box<dyn Any>, String>>,
+    condition: Option<Condition>,
+    verdict: Option<Result<bool, String>>,
 }
 
 impl Local {
@@ -453,5 +412,25 @@ impl Local {
     }
 }
 
+/// Set when the runtime has no task to run.
+#[derive(Default)]
+struct Idle {
+    is_idle: AtomicBool,
+    waker: AtomicWaker,
+}
 
+/// Counts the threads of `spawn_blocking` of all instances. A crash cannot stop them, so it waits for them.
+#[derive(Default)]
+struct Threads {
+    spawned: AtomicUsize,
+    ended: Mutex<usize>,
+    changed: Condvar,
+}
 
+impl Threads {
+    /// Returns false if a thread still runs after `limit`.
+    fn wait_for_end(&self, limit: Duration) -> bool {
+        let is_running = |ended: &mut usize| *ended < self.spawned.load(Ordering::SeqCst);
+        !self.changed.wait_while_for(&mut self.ended.lock(), is_running, limit).timed_out()
+    }
+}
