@@ -90,6 +90,7 @@
 // A failed case must say what it expected, and then end.
 #![allow(clippy::expect_used)]
 
+// `rules` lists the cases, `cases`, `stale` and `keyed` implement them, and the other files have the steps that they share.
 mod cases;
 mod keyed;
 mod lease;
@@ -228,7 +229,7 @@ macro_rules! __conformance_tests {
     };
 }
 
-/// The extent and the reason of each skip in one case.
+/// The checks that one case could not run: the extent ("skipped" or "partly skipped") and the reason of each.
 #[derive(Default)]
 struct Skips(Mutex<BTreeSet<(&'static str, String)>>);
 

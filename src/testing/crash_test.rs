@@ -138,6 +138,8 @@
 //! - A failed publish or a timeout causes a retry. So they spare a service that retries even without a fault, and a queue with
 //!   [`keep_order`](CrashTest::keep_order).
 
+// `search` chooses a `plan` of faults for each run, `run` sets it up and checks it, and `world` drives the service and
+// injects the faults. The `trace` records what has happened.
 mod faulty;
 mod panics;
 mod plan;
@@ -403,6 +405,7 @@ impl<S> fmt::Debug for CrashTest<S> {
     }
 }
 
+/// The settings of a crash test. The methods of [`CrashTest`] describe them.
 #[derive(Debug)]
 struct Options {
     /// The messages of the test, each with its queue.

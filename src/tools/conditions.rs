@@ -1,4 +1,8 @@
-//! The conditions that select both dead letters and waiting messages. Does no I/O.
+//! The filter conditions that dead letters and waiting messages share. Does no I/O.
+//!
+//! They decide what a purge or a deletion takes, so a condition that is empty selects nothing, and never everything. This
+//! file also describes a selection for its confirmation, refuses a change that selects all by accident, and identifies a
+//! message by its `fingerprint`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -46,12 +50,15 @@ pub(super) struct Conditions {
     pub(super) ids: Option<BTreeSet<String>>,
     pub(super) kinds: Vec<String>,
     pub(super) keys: Vec<String>,
+    /// Texts to find in the last error, in which `#` stands for a word with a digit.
     pub(super) errors: Vec<String>,
-    /// Each name is a separate condition.
+    /// The name of each header, and its value, or `None` for any value. Each name is a separate condition.
     pub(super) headers: Vec<(String, Option<String>)>,
+    /// Texts to find in the body.
     pub(super) texts: Vec<String>,
+    /// The [`fingerprint`]s of the messages that a plan has found, or of the one that a dashboard page shows.
     pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
-    /// True if the program has passed an empty list for a condition.
+    /// True if the program has passed an empty list for a condition. No message matches then.
     pub(super) has_empty_list: bool,
 }
 
@@ -60,6 +67,7 @@ impl Conditions {
         self.ids.get_or_insert_default().extend(ids.into_iter().map(Into::into));
     }
 
+    /// `letter` is the message's dead-letter record, if it has one, and `error` its last error.
     pub(super) fn matches(
         &self,
         message: &Message,
@@ -85,6 +93,7 @@ impl Conditions {
         })
     }
 
+    /// Returns a phrase for each condition, for a confirmation.
     pub(super) fn describe(&self) -> impl Iterator<Item = String> {
         let Self { ids, kinds, keys, errors, headers, texts, fingerprints: _, has_empty_list } = self;
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
@@ -103,12 +112,13 @@ impl Conditions {
         others.into_iter().chain(by_name.into_values().map(|values| any_of("header", values))).flatten()
     }
 
-    /// Returns true if these conditions name some messages.
+    /// Returns true if any condition is set.
     pub(super) fn narrows(&self) -> bool {
         *self != Self::default()
     }
 }
 
+/// Returns true if any value matches, or if there is none, because the condition is not set.
 pub(super) fn any_or_none<T>(values: &[T], matches: impl Fn(&T) -> bool) -> bool {
     values.is_empty() || values.iter().any(matches)
 }
@@ -151,7 +161,7 @@ pub(super) fn time_of_death(message: &Message) -> Option<SystemTime> {
     stored_time(&DeadLetter::of(message)?).filter(|at| *at > SystemTime::UNIX_EPOCH)
 }
 
-/// Two causes get their time only when the message is read.
+/// Returns `None` for the two causes whose time is not stored, but set each time the message is read.
 fn stored_time(letter: &DeadLetter) -> Option<SystemTime> {
     match letter.cause.code() {
         "invalid_properties" | "unreadable" => None,
@@ -194,7 +204,7 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Names a message, unless there are enough. `state` tells it from others with the same id.
+    /// Names a message, unless there are enough. `state` distinguishes it from others with the same id.
     pub(super) fn note(&mut self, message: &Message, state: impl FnOnce() -> Option<String>) {
         if self.first.len() < NAMED {
             let facts = [any_of("id", [message.id()]), any_of("key", message.key()), state()];

@@ -87,7 +87,7 @@ const MIN_TOKEN: usize = 16;
 /// The time for which the end of a dashboard waits for its requests and its runs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A page takes each count that is due, and waits only a moment for it.
+/// A page starts a count whenever the monitor allows one, and waits only a moment for it.
 const FRESHNESS: Freshness = Freshness { max_age: Duration::ZERO, timeout: Duration::from_millis(500) };
 
 /// The settings of a dashboard.
@@ -270,7 +270,8 @@ fn invalid(text: String) -> Error {
     Error::new(ErrorKind::Invalid, "serve dashboard").with_message(text)
 }
 
-/// The state that all requests share.
+/// The state that all requests share. Each page is a child module, with an askama template in `dashboard/templates` that
+/// names the fields of its struct.
 struct App {
     overview: Overview,
     is_read_only: bool,
@@ -298,6 +299,7 @@ impl App {
         }
     }
 
+    /// Passes the latest counts and the time to `read`, after a short wait for new ones.
     async fn snapshot<T>(&self, read: impl FnOnce(&Snapshot, Instant) -> T) -> T {
         self.monitor.read(FRESHNESS, read).await
     }
@@ -336,6 +338,7 @@ impl App {
         Ok(status)
     }
 
+    /// Returns the page for an error of the broker.
     fn failure(&self, error: &Error) -> Failure {
         let status = match error.kind() {
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
@@ -366,7 +369,7 @@ impl App {
         })
     }
 
-    /// Reads dead letters, until the request ends.
+    /// Runs `read` on the selected dead letters, while nothing else uses them. It stops when the request ends.
     async fn read_letters<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         status: &QueueStatus,
@@ -410,6 +413,7 @@ impl IntoResponse for Failure {
     }
 }
 
+/// The result of a request.
 type Page = Result<Response, Failure>;
 
 fn render(template: &impl Template) -> Response {

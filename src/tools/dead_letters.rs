@@ -38,7 +38,7 @@
 //! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs, but it can include those that
 //! overtake older ones by their priority. If another run holds some, it [ends early](Summary::ended_early).
 //!
-//! On RabbitMQ and SQS, looking can change the order of dead letters. So two commands with a
+//! On RabbitMQ and SQS, browsing can change the order of dead letters. So two commands with a
 //! [limit](DeadLetters::limit) can select different ones there. A [`Plan`] always acts on the dead letters that it has
 //! counted.
 //!
@@ -70,6 +70,8 @@
 //! never moves if it names no queue, or if the broker itself has dead-lettered it, because a copy would lose its
 //! origin. After 10,000, the run ends early at such a one.
 
+// This file has the selection, and decides which dead letters match. `location` finds and counts the dead-letter queue,
+// `scan` reads it, `plan` prepares a change, and `run` carries one out, usually with a `pass` through the queue.
 mod breakdown;
 mod edit;
 mod location;
@@ -305,7 +307,7 @@ impl<F> DeadLetters<F> {
         self.cast()
     }
 
-    /// Selects one [`CauseGroup`], and replaces the conditions that waiting messages have, too.
+    /// Selects the [`CauseGroup`] with this key, if any, and replaces the shared [`Conditions`].
     #[cfg(feature = "dashboard")]
     pub(super) fn exactly(mut self, group: Option<u64>, conditions: Conditions) -> Self {
         (self.filter.group, self.filter.conditions) = (group, conditions);
@@ -519,7 +521,7 @@ impl<F> fmt::Debug for DeadLetters<F> {
 pub struct Summary {
     /// Dead letters in the queue at the start, as far as they are known. [`total()`](Self::total()) has the accuracy.
     pub total: u64,
-    /// Dead letters that were redriven or deleted. For a command that only looks, those that it has selected.
+    /// Dead letters that were redriven or deleted. For a command that only reads, those that it has selected.
     pub done: u64,
     /// Dead letters that stay, because they do not match the filter.
     pub kept: u64,
@@ -556,11 +558,12 @@ impl Summary {
     }
 }
 
+/// The thing that a run does with a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     Redrive,
     Delete,
-    /// Makes room for dead letters that are still to be seen.
+    /// Republishes a dead letter that stays to the end of its queue, so that the run need not hold it any longer.
     MoveToEnd,
 }
 
@@ -585,7 +588,7 @@ impl Action {
     }
 }
 
-/// A dead letter must meet each condition that is set, with any of its values.
+/// The conditions of a command. A dead letter must meet each one that is set, with any of its values.
 #[derive(Clone, Default, PartialEq)]
 struct Filter {
     conditions: Conditions,
@@ -601,7 +604,7 @@ impl Filter {
         *self == Self::default()
     }
 
-    /// Returns true if the filter names some dead letters, and not simply all.
+    /// Returns true if any condition is set, so that the filter does not simply select all.
     fn narrows(&self) -> bool {
         let Self { conditions, causes, older_than, newer_than, group } = self;
         conditions.narrows()
@@ -658,20 +661,22 @@ fn has_code(cause: &Cause, code: &str) -> bool {
     starts_with(cause.code(), code) || last.is_some_and(|last| starts_with(last, code))
 }
 
-/// A filter, with the facts of one command.
+/// A filter, with the facts of one command. Every command decides with [`judge`](Self::judge), so that a list, a plan and
+/// its run agree. Does no I/O.
 struct Selector<'a> {
     filter: &'a Filter,
     queue: &'a str,
-    /// True if other queues may have their dead letters in the same place.
+    /// True if other queues may have their dead letters in the same dead-letter queue.
     may_be_shared: bool,
     includes_unknown_origin: bool,
     includes_expired: bool,
-    /// `None` for a command that only looks.
+    /// `None` for a command that only reads.
     action: Option<Action>,
     /// The time from which ages count. It is fixed, so that a long run selects the same as a short one.
     now: SystemTime,
 }
 
+/// The decision about one dead letter. All but `Selected` leave it in the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Selected,
@@ -686,7 +691,8 @@ enum Verdict {
 }
 
 impl Selector<'_> {
-    /// Returns true if the filter asks for a message with this verdict, which no command for another queue would take.
+    /// Returns true if the message counts for [`Summary::left_behind`]: it matches the filter, but stays because of its
+    /// origin, and no command for another queue would take it either.
     fn leaves_behind(&self, message: &Message, verdict: Verdict) -> bool {
         if !matches!(verdict, Verdict::Foreign | Verdict::OtherQueue) {
             return false;
@@ -702,6 +708,7 @@ impl Selector<'_> {
         let origin = letter.as_ref().map(|letter| &*letter.queue).filter(|queue| !queue.is_empty());
         let is_named = || self.filter.conditions.ids.as_ref().is_some_and(|ids| ids.contains(message.id()));
         let is_included = || self.includes_unknown_origin || is_named();
+        // The first value is `Some(true)` if the message names this queue, and `None` if it names no queue.
         match (origin.map(|queue| origin_of(queue).unwrap_or(queue) == self.queue), self.action) {
             (Some(false), _) if self.may_be_shared => Verdict::OtherQueue,
             (None, Some(_)) if self.may_be_shared && !is_included() => Verdict::OtherQueue,

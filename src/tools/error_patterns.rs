@@ -33,7 +33,7 @@ fn words(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Replaces the words with digits that `hides` chooses. It gets each with the word before it.
+/// Replaces the words with digits that `hides` chooses. `hides` gets the previous word, and then the word itself.
 fn mask(error: &str, hides: impl Fn(&str, &str) -> bool) -> String {
     let (mut masked, mut last) = (String::with_capacity(error.len()), "");
     for (word, gap) in words(error) {

@@ -61,6 +61,7 @@ use crate::message::{HeaderValue, Headers, Message, Route};
 
 const VERSION: u32 = 1;
 
+/// The JSON object that describes a whole message. Its fields are the [format](self#format) of exported files.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line<'a> {
@@ -105,7 +106,7 @@ struct Amqp {
 /// Returns a message as one line, without a line break. The line has no control characters.
 pub fn write(message: &Message) -> String {
     let message = &message.clone().with_id_origin();
-    // Each control character takes six bytes.
+    // JSON needs six bytes for a control character, so a body with many is shorter in Base64.
     let is_compact = |text: &&str| {
         text.matches(|c: char| c.is_control() && !c.is_whitespace()).count() <= 16 + text.len() / 16
     };
@@ -235,6 +236,7 @@ impl Amqp {
     }
 }
 
+/// Returns headers as JSON, with their exact types. The form in which drivers store them would widen numbers.
 fn write_headers(headers: &Headers) -> Map<String, Value> {
     headers.iter().map(|(name, value)| (name.to_owned(), write_value(value))).collect()
 }
@@ -268,6 +270,7 @@ pub fn write_value(value: &HeaderValue) -> Value {
     }
 }
 
+/// Returns true if a table has the form of a typed value, such as `{"$i8": 3}`.
 fn is_tagged(table: &Map<String, Value>) -> bool {
     table.len() == 1 && table.keys().all(|name| name.starts_with('$'))
 }

@@ -54,6 +54,7 @@ pub struct WaitingMessages<F = ()> {
     broker: Broker,
     queue: String,
     options: SourceOptions,
+    /// The parts of the queue that are read, in this order.
     parts: &'static [Part],
     pub(super) conditions: Conditions,
     /// Selects only the message with this [`WaitingMessage::place`].
@@ -79,7 +80,8 @@ pub struct WaitingMessage {
     /// The time at which a consumer has fetched a message [in flight](WaitingMessages::in_flight). Only BullMQ and the
     /// memory broker record it. Elsewhere, it lies after [`due_at`](Self::due_at).
     pub fetched_at: Option<SystemTime>,
-    /// Tells it from other messages with the same id, headers and body, while it stays where it is.
+    /// Distinguishes it from other messages with the same id, headers and body, until it is delivered or moved. The
+    /// dashboard has it in the URL of a message.
     #[cfg_attr(not(feature = "dashboard"), allow(dead_code))]
     pub(super) place: u64,
 }
@@ -268,6 +270,7 @@ impl<F> WaitingMessages<F> {
 }
 
 impl WaitingMessages {
+    /// Passes each selected message to `visit`, with the key by which a plan can change it.
     #[inline(never)]
     fn search<'a>(
         &'a self,
@@ -319,6 +322,8 @@ impl WaitingMessages {
         })
     }
 
+    /// Returns a warning if the broker may count waiting retries as in flight, so that a list of delayed messages lacks
+    /// them.
     async fn hidden_retries_caveat(&self) -> Result<Option<String>> {
         if self.broker.live_facts().retries != RetryPlace::InFlight || !self.parts.contains(&Part::Delayed) {
             return Ok(None);
@@ -343,6 +348,8 @@ impl WaitingMessages {
     }
 }
 
+/// Returns the [`place`](WaitingMessage::place) of a message: a hash of its storage key, or else of its attempt and its
+/// time.
 fn place_of(message: &Message, key: &StorageKey) -> u64 {
     let mut hasher = DefaultHasher::new();
     match key {

@@ -18,6 +18,8 @@
 //! An overview delivers no message, so it can be read as often as the broker can count. [`QueueMetrics`] turns it into
 //! gauges, and adds the throughput and the [verdict](crate::guide::reference::cli#verdicts) of each queue.
 
+// This file counts the queues once. `history` and `tracker` compare successive counts to reach a verdict, with the rates
+// from `flow` and `broker_history`. `monitor` shares one count among the scrapes of `metrics` and the dashboard's pages.
 mod broker_history;
 mod counts;
 mod flow;
@@ -66,6 +68,8 @@ const MAX_CONCURRENT: usize = 8;
 const STUCK_AFTER: Duration = Duration::from_secs(180);
 
 /// The time within which any idle consumer takes a ready message.
+///
+/// Except on RabbitMQ and Kafka, a queue counts as having no consumer only after a message has waited this long.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A choice of queues to count.
@@ -243,7 +247,7 @@ impl Overview {
         })
     }
 
-    /// Named queues need the list only for the further numbers of a management API.
+    /// Lists the queues. Named queues need the list only for the further numbers of a management API.
     async fn list(&self) -> Result<Vec<ListedQueue>> {
         if self.names.is_empty() { self.broker.list_queues().await } else { Ok(self.broker.catalog().await) }
     }
@@ -257,6 +261,7 @@ impl Overview {
         SourceOptions { group: group.map(str::to_owned), ..self.options.clone() }
     }
 
+    /// Returns the queues to count, each with its group.
     fn choose(&self, listed: &[ListedQueue]) -> Vec<ListedQueue> {
         let wanted = &self.options.group;
         let with_group = |queue: ListedQueue| ListedQueue { group: wanted.clone().or(queue.group), ..queue };
@@ -353,6 +358,8 @@ struct Counted {
 }
 
 impl Entry {
+    /// Collects the facts about the queue from the broker. `listed` has all queues by name, with any reports of the
+    /// management API.
     async fn count(&self, broker: &Broker, listed: &HashMap<&str, &ListedQueue>) -> Result<Counted> {
         let location = self.location.as_ref().ok();
         let dead_report = location.and_then(|location| listed.get(&*location.queue)?.report.as_deref());
@@ -442,8 +449,8 @@ impl Entry {
         }
     }
 
-    /// Takes only the report of a queue without a dead-letter queue. It may be that of another program, and counting
-    /// renews its expiry.
+    /// Counts the queue. For a queue without a dead-letter queue, uses only the report of the management API if it has
+    /// one. Such a queue may belong to another program, and counting it would renew its expiry.
     async fn survey(&self, broker: &Broker, has_dead_letter_queue: bool) -> Result<Survey> {
         let fresh = broker.survey(&self.queue.name, &self.options);
         let Some(report) = &self.queue.report else { return fresh.await };
@@ -480,7 +487,9 @@ impl Entry {
         }
     }
 
-    /// The first dead letter creates the default queue, and an alert needs the 0 before it. Another name may be mistyped.
+    /// Returns the count for a dead-letter queue that does not exist. That is 0 for the default queue, which the first
+    /// dead letter creates, because an alert needs the 0 before it. Any other name may be mistyped, so its count is
+    /// unknown.
     fn count_of_missing(&self) -> Count {
         let has_exchange = self.queue.report.as_ref().is_some_and(|report| report.has_dead_letter_exchange);
         if has_exchange || self.options.dead_letter_queue.is_some() {
@@ -502,6 +511,7 @@ impl Entry {
         Ok(optional(oldest, "the age of the oldest message")?.flatten())
     }
 
+    /// Returns what the queue is for. Asks the broker only about one that has ready messages and no consumer.
     async fn purpose(&self, broker: &Broker, survey: &Survey) -> Result<Purpose> {
         let looks_abandoned = survey.presence == Presence::Absent && survey.stats.ready > 0;
         if self.queue.report.is_some() || !looks_abandoned {
@@ -512,7 +522,7 @@ impl Entry {
         Ok(optional(found, "the TTL of the queue")?.flatten().unwrap_or(survey.purpose))
     }
 
-    /// Looks for a destination in one message.
+    /// Returns true if the first message has a header that names a destination, as those in an outbox do.
     async fn is_outbox(&self, broker: &Broker) -> Result<bool> {
         let first = WaitingMessages::new(broker, &self.queue.name).options(self.options.clone()).limit(1);
         for part in [first.clone(), first.in_flight()] {
@@ -541,7 +551,8 @@ fn optional<T>(result: Result<T>, fact: &'static str) -> Result<Option<T>> {
     Ok(result.ok())
 }
 
-/// Separates a lost connection from the errors of one queue, because each further queue would wait for it, too.
+/// Returns a lost connection as the outer error, which ends the whole count, because each further queue would wait for
+/// it, too. The inner error concerns only one queue.
 fn unless_disconnected<T>(result: Result<T>) -> Result<Result<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::Disconnected => Err(error),

@@ -1,12 +1,15 @@
-//! Spaces the messages of a redrive or a move.
+//! Limits the rate of a redrive, a purge or a move, by spacing its messages evenly.
 
 use std::time::{Duration, Instant};
 
 use crate::clock::{Clock, after};
 
-/// The longest delay that is made up for. A timer cannot wait for less than 1 ms.
+/// The longest lateness that later messages make up for. A timer cannot wait for less than 1 ms, so without this no rate
+/// could exceed 1,000 a second.
 const SLACK: Duration = Duration::from_millis(10);
 
+/// Await [`ready`](Self::ready) before each message, and call [`count`](Self::count) for each one that counts against the
+/// rate.
 pub(super) struct Pacer {
     interval: Duration,
     next_at: Instant,
@@ -25,6 +28,7 @@ impl Pacer {
         }
     }
 
+    /// Records that a message has started, and sets the earliest time for the next.
     pub(super) fn count(&mut self, now: Instant) {
         let start = if after(self.next_at, SLACK) < now { now } else { self.next_at };
         self.next_at = after(start, self.interval);

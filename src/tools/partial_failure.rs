@@ -1,4 +1,5 @@
-//! Says what is known about a change that has failed midway. Does no I/O.
+//! Words the error of a bulk change that has failed midway: how far it got, and whether the outcome is known. Does no
+//! I/O.
 
 use crate::error::{Error, ErrorKind};
 
@@ -11,7 +12,8 @@ pub(super) fn is_refusal(error: &Error) -> bool {
     )
 }
 
-/// Combines the results of requests that ran together. Keeps the first error, unless a refusal would hide a doubt.
+/// Combines the results of concurrent requests. Keeps the first error, unless that is a refusal and the second leaves the
+/// outcome unknown. The user must hear that something may have changed.
 pub(super) fn worse(first: Result<(), Error>, second: Result<(), Error>) -> Result<(), Error> {
     match (first, second) {
         (Err(first), Err(second)) if is_refusal(&first) && !is_refusal(&second) => Err(second),
@@ -19,10 +21,12 @@ pub(super) fn worse(first: Result<(), Error>, second: Result<(), Error>) -> Resu
     }
 }
 
-/// A change of many messages, in the words of its errors.
+/// The words with which errors describe a change of many messages.
 pub(super) struct BulkChange {
     pub(super) operation: &'static str,
+    /// A plural, such as "dead letters".
     pub(super) things: &'static str,
+    /// Such as "redriven".
     pub(super) participle: &'static str,
     /// True if each message is copied before it is deleted.
     pub(super) copies: bool,

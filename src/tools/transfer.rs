@@ -51,7 +51,7 @@ use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
 const MAX_UNSETTLED: usize = 1_000;
 
-/// The limit for unconfirmed copies of the messages that have returned.
+/// The limit for unconfirmed copies of the messages that are [demoted](Transfer::demote).
 const MAX_DEMOTING: usize = 100;
 
 /// The time without a message after which the queue is counted.
@@ -98,18 +98,25 @@ pub struct Progress {
 }
 
 /// The marks by which a transfer recognizes the messages that return to a queue that is sorted by priority.
+///
+/// A moved message can fail in the destination, and be dead-lettered to the queue that it came from. Its priority can
+/// then put it ahead of the messages that are yet to move.
 struct Marks {
+    /// On each copy in the destination.
     moved: Mark,
-    /// For one that has returned, and was put behind all others.
+    /// On a message that has returned, and was republished behind all others.
     demoted: Mark,
 }
 
-/// A source, with the state that receiving and copying share.
+/// One pass over the messages that were counted, with the state that receiving and copying share. A transfer repeats it
+/// while the queue shrinks.
 struct Round<'a> {
+    /// `None` unless the first queue is sorted by priority.
     marks: Option<&'a Marks>,
     /// True if the count of this round has no message that the transfer has moved before.
     is_first: bool,
     source: Arc<dyn MessageSource>,
+    /// The number of messages that the destination has refused. They stay in flight until the round ends.
     refused: AtomicU64,
     /// Ends the receiving after an error.
     halt: CancellationToken,
@@ -289,12 +296,14 @@ impl Transfer {
         };
         let (received, copied, demoted) =
             tokio::join!(receiving, self.copy(&round, deliveries, progress), self.demote(&round, returned));
-        // Closing has less time for the messages that a copy must replace.
+        // Release first, because `close` allows less time for the messages that a copy must replace.
         let released = round.source.release().await;
         let closed = released.and(round.source.close().await);
         copied.and(demoted).and(received).and_then(|has_received_all| closed.map(|()| has_received_all))
     }
 
+    /// Passes the messages to move to `sender`. Returns true if it has received `wanted.end()` of them.
+    ///
     /// Cancel safe, because closing the source requeues the messages that were not passed on.
     async fn receive(
         &self,
@@ -334,7 +343,7 @@ impl Transfer {
                     let passed = to_demote.feed(Delivery { message, receipt }).await;
                     passed.map_err(|_| Error::new(ErrorKind::Closed, "move"))?;
                 }
-                // The messages from before the start have had their turn.
+                // All messages from before the start have been received, so the round is over.
                 Some(marks) if marks.moved.is_on(&message) || marks.demoted.is_on(&message) => break,
                 _ => return Ok(Some(Delivery { message, receipt })),
             }
@@ -342,7 +351,8 @@ impl Transfer {
         Ok(None)
     }
 
-    /// Replaces each message with a copy in the same queue. After an error, completes the copies that have started.
+    /// Replaces each returned message with a copy behind all others in the same queue. After an error, completes the
+    /// copies that have started.
     async fn demote(&self, round: &Round<'_>, returned: mpsc::Receiver<Delivery>) -> Result<()> {
         let replace = |Delivery { message, receipt }| async move {
             self.from.republish(&self.queue, &self.options, message).await?;
@@ -370,6 +380,7 @@ impl Transfer {
             if stats.ready + stats.in_flight.unwrap_or(0) <= refused.load(Ordering::Relaxed) {
                 break;
             }
+            // Warns once, after the third quiet period.
             if round == 2 && key_facts(&**source).has_waiting {
                 tracing::warn!(
                     target: "windlass::transfer", queue = self.queue, limit = ?timeout,
@@ -388,7 +399,8 @@ impl Transfer {
         Ok(None)
     }
 
-    /// Publishes each message, and then acks it. After an error, completes the copies that have started.
+    /// Publishes each message, and acks it only after the confirmation, so that a crash loses nothing. After an error,
+    /// completes the copies that have started.
     async fn copy(
         &self,
         round: &Round<'_>,
@@ -431,9 +443,11 @@ impl Transfer {
     }
 }
 
+/// The result of moving one message.
 enum Outcome {
     /// The copy is confirmed. Has the result of the ack.
     Copied(Result<()>),
+    /// The copy has failed, and the original is still unsettled.
     Failed(Error, Receipt),
 }
 

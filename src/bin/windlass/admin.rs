@@ -1,4 +1,4 @@
-//! Reads the options for the management API of RabbitMQ.
+//! Reads the options for RabbitMQ's management API.
 
 use windlass::admin::{Admin, Deployment};
 use windlass::{Connector, Error, ErrorKind, Result};

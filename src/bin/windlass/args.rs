@@ -1,4 +1,5 @@
-//! The command line.
+//! The command line, and the connection settings from the environment. The doc comments of the clap types are the help
+//! texts.
 
 pub(crate) mod letters;
 pub(crate) mod limits;

@@ -21,10 +21,12 @@ pub(crate) struct Shown {
     pub(crate) plain: Option<Result<Plain, String>>,
     /// The body in UTF-8, if it is a text in another charset.
     text: Option<Plain>,
+    /// The body and the key, if they have schema ids.
     pub(crate) decoded: Option<Decoded>,
     pub(crate) key: Option<Decoded>,
 }
 
+/// The kept part of a decompressed or transcoded body.
 pub(crate) struct Plain {
     pub(crate) start: Vec<u8>,
     /// The size of the whole body.
@@ -32,6 +34,7 @@ pub(crate) struct Plain {
 }
 
 impl Plain {
+    /// Keeps as much of the body as `budget` allows, but at least `MIN_BYTES`, and subtracts that from `budget`.
     fn new(body: &[u8], budget: &mut usize) -> Self {
         let start = start(body, MIN_BYTES.max(*budget)).to_vec();
         *budget = budget.saturating_sub(start.len());
@@ -124,6 +127,7 @@ impl Shown {
         self.text.as_ref().map(Ok).or(self.plain.as_ref().map(Result::as_ref))
     }
 
+    /// Returns the most readable form of the body: decoded, transcoded, decompressed, or as it was sent.
     pub(crate) fn body(&self) -> &[u8] {
         match (self.json(), self.readable()) {
             (Some(json), _) => json.as_bytes(),

@@ -15,6 +15,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
     let options = &cli.source_options();
     // A management API lists the queues of one virtual host.
     let lacks_api = broker.virtual_host().is_some() && cli.management_url().is_none();
+    // `names` are the queues for which a `NotFound` error gets a spelling suggestion.
     let (result, names) = match &cli.command {
         Command::Create(command) => (queues::create(broker, command).await, &[][..]),
         Command::Convert(command) => {
@@ -77,7 +78,7 @@ pub(crate) async fn run(broker: &Broker, other: Option<&Broker>, cli: &Cli) -> R
             }
             (servers::metrics(overview(broker, options, &command.watched), command).await, &[][..])
         }
-        // It needs no broker, so `main` has run it.
+        // `main` runs these before it connects.
         Command::Completions { .. } | Command::Migrate { .. } => (Ok(Output::default()), &[][..]),
     };
     match result {

@@ -1,4 +1,4 @@
-//! Words errors for the user of the CLI, whose fixes are commands and flags.
+//! Rewords errors for the CLI, so that their fixes name commands and flags instead of library calls.
 
 use windlass::Error;
 use windlass::error::{Chain, Fix};

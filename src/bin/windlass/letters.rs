@@ -1,4 +1,4 @@
-//! The commands of `dlq`.
+//! The subcommands of `dlq`, which present `windlass::dead_letters`. `dlq edit` is in `editing.rs`.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::ops::ControlFlow;
@@ -160,6 +160,7 @@ async fn export(letters: &DeadLetters) -> Result<Output> {
     }
 }
 
+/// Returns a note if the command ended before it had read all dead letters.
 fn unread(summary: &Summary) -> Option<String> {
     let count = amount(summary.unseen());
     summary.ended_early.then(|| {
@@ -182,6 +183,7 @@ fn question(queue: &str, summary @ Summary { done, ended_early, .. }: &Summary) 
     format!("{queue} has {total} {letters}{doubt}. Delete the {done} that {verb}?")
 }
 
+/// Describes a dry run. `done` is "redriven" or "deleted", and is also the name of the number in JSON.
 fn preview(plan: &Plan, done: &str) -> Output {
     let (breakdown, summary) = (plan.breakdown(), &plan.breakdown().summary);
     let groups =

@@ -1,4 +1,4 @@
-//! The commands of `messages`, and `empty` and `delete`.
+//! The subcommands of `messages`, and the commands `empty` and `delete`, which present `windlass::live`.
 
 use std::time::SystemTime;
 
@@ -21,6 +21,7 @@ use super::views;
 
 /// The texts of a repair.
 struct Words {
+    /// Gets the queue, and a text such as "3 messages".
     question: fn(&str, &str) -> String,
     /// Also the name of the number in JSON.
     done: &'static str,
@@ -127,6 +128,7 @@ pub(crate) fn show_scope(Scope { filters, first }: &Scope, count: u64) {
     }
 }
 
+/// Shows a plan, asks for a confirmation unless the flags skip it, and runs the plan.
 async fn carry_out(
     repair: Plan,
     queue: &str,
@@ -151,7 +153,7 @@ async fn carry_out(
     }
     let bar = Progress::new();
     let repair = repair.until(stop.cancelled_owned()).on_progress(move |changed| bar.set(changed, count));
-    // Without a question, nothing may change. A broker that empties a queue at once would take messages that it has not counted.
+    // An empty plan was not confirmed, so it must not run: a broker that purges would take messages that it has not counted.
     let (changed, result) = if is_needed { run_and_count(repair).await? } else { (0, total) };
     let mut text = format!("{} {done}", terminal::messages(result));
     let is_incomplete = total.is_exact() && changed < count;

@@ -1,4 +1,7 @@
-//! The program `windlass`: queues, messages and dead letters on the command line.
+//! The CLI: queues, messages and dead letters on the command line.
+//!
+//! `args` parses the command line, `commands` chooses the function for a command, and that returns an `Output`, which
+//! `main` prints. The library's tools do the work.
 
 mod admin;
 mod args;

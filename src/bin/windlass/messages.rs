@@ -17,6 +17,7 @@ use super::args::{Move, Publish, Relay};
 use super::errors::explain;
 use super::terminal::{self, Exit, Output, Progress, note, printable, several, stop_signal, warn_of};
 
+/// The size of the buffer for the input of `publish`.
 const BUFFER: usize = 256 << 10;
 
 /// The number of refused messages that a move names.

@@ -78,6 +78,7 @@ pub(crate) async fn suggest(broker: &Broker, names: &[String], error: Error) -> 
     let Some(name) = names.iter().find(|name| !is_known(name)) else { return error };
     let distance = |other: &str| strsim::osa_distance(&origin(name).to_lowercase(), &other.to_lowercase());
     let nearest = queues.iter().map(|queue| (distance(&queue.name), &queue.name)).min();
+    // A name counts as similar if at most a third of its characters differ.
     let Some((_, nearest)) =
         nearest.filter(|(distance, _)| *distance <= origin(name).chars().count().div_ceil(3))
     else {

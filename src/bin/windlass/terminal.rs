@@ -1,4 +1,5 @@
-//! Writes to the terminal: tables, progress and questions. Text from a broker cannot control it.
+//! Writes to the terminal: tables, progress and questions. Text from a broker must go through `printable`, which
+//! escapes control characters.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -26,6 +27,7 @@ pub(crate) struct Output {
     pub(crate) exit: Exit,
 }
 
+/// The exit codes, which `--help` lists and scripts rely on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Exit {
     #[default]

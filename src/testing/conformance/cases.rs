@@ -1,4 +1,7 @@
-//! The cases. Each is a sentence that holds for every source.
+//! The cases that every source must pass, and the function that runs one.
+//!
+//! The name of a case is a sentence, and becomes the name of a test in users' crates. To add a case, write its function
+//! here, and list it with its rule in `rules.rs`.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -278,7 +281,7 @@ async fn a_slow_consumer_leaves_messages_to_a_fast_one<H: Harness>(harness: &Cas
     let fast = if harness.capabilities().partitioned { Arc::clone(&slow) } else { open(harness).await };
     let mut missing = ids("m", 50);
     publish(harness, &missing).await;
-    // By default, the engine requeues a surplus after a while, which would hide that the driver took too many.
+    // By default, the engine requeues unused prefetched messages after a while, which would hide that the driver took too many.
     slow.set_prefetch(Prefetch::default().with_ordered(true));
     let held = receive(&slow).await;
     cross_off(&mut missing, &held);

@@ -1,4 +1,7 @@
 //! The cases for keyed queues, each with its limit and the rule that explains its failure.
+//!
+//! The first macro passes the list to another macro, `$then`. So the same list creates the tests in a user's crate, and
+//! the function that runs them by name. The number after a case is the `max_per_key` of its queue.
 
 use super::steps::{
     NO_CUTS, Source, ack, cross_off, expect_id, expect_nothing, explained, finish, force_redelivery, ids,

@@ -1,4 +1,6 @@
 //! Distinguishes a message that a source has requeued from one whose lease has ended.
+//!
+//! Every unsettled message returns after its lease, so a source that never requeues would pass a case that simply waits.
 
 use std::time::{Duration, Instant};
 

@@ -46,6 +46,7 @@ pub(super) async fn take_over<H: Harness>(harness: &Case<H>, owner: &Source) -> 
     if !harness.capabilities().partitioned {
         return other;
     }
+    // After each cut, the broker may give the partition to either source.
     for _ in 0..10 {
         assert!(try_cut(harness).await, "{NO_CUTS}, which is required for a partitioned broker");
         let (receiver, delivery) = receive_from_owner(harness, [owner, &other]).await;

@@ -1,4 +1,7 @@
-//! Lists the cases, each with the rule that explains its failure, and runs them.
+//! Lists the cases, each with the rule that explains its failure.
+//!
+//! The macro passes the list to another macro, `$then`. So the same list creates the tests in a user's crate, and the
+//! function in `cases.rs` that runs them by name.
 
 #[doc(hidden)]
 #[macro_export]

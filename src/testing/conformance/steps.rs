@@ -1,4 +1,6 @@
-//! The steps that the cases share. Each has a time limit, and panics if it fails.
+//! The steps that the cases share. Each has a timeout, and panics if it fails.
+//!
+//! The `has_…` and `try_…` functions find out what a source and its harness implement, so that a case tests only that.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result, panic_text};
 use crate::message::Message;
 use crate::source::{Delivery, Health, MessageSource, Nack, adapt, engine_state};
 
-/// The time limit for one step. It is long, because only tests that fail wait for it.
+/// The timeout for one step. It is long, because only tests that fail wait for it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const NO_CLOSE: &str = "the source does not report `Health::Closed` after `close`";
@@ -21,6 +23,7 @@ pub(super) const NO_CUTS: &str = "the harness does not implement `cut_connection
 
 pub(super) type Source = Arc<dyn MessageSource>;
 
+/// Awaits a step. `what` names it in the panic if it times out.
 pub(super) async fn with_timeout<R>(what: &str, work: impl Future<Output = R>) -> R {
     within(&SystemClock, STEP_TIMEOUT, work)
         .await
@@ -103,6 +106,7 @@ pub(super) async fn expect_stale(what: &str, settled: impl Future<Output = Resul
     assert_eq!(error.kind(), ErrorKind::Stale, "{error}");
 }
 
+/// Returns ids such as `m000`, which sort in their order.
 pub(super) fn ids(prefix: &str, count: usize) -> Vec<String> {
     (0..count).map(|index| format!("{prefix}{index:03}")).collect()
 }
@@ -139,6 +143,7 @@ pub(super) async fn expect_all(source: &Source, ids: &[String]) {
     }
 }
 
+/// Removes the id of a delivery from `missing`. Panics if it is not there.
 pub(super) fn cross_off(missing: &mut Vec<String>, delivery: &Delivery) {
     let id = delivery.message.id();
     let index = missing.iter().position(|missing| missing == id);
@@ -174,7 +179,8 @@ pub(super) fn has_engine(source: &Source) -> bool {
     engine_state(&**source).is_some()
 }
 
-/// Returns true if a source of this kind reports that it is closed. Unless it is an engine, only closing another one shows that.
+/// Returns true if a source of this kind reports that it is closed. Unless it is an engine, only closing another one
+/// shows that.
 pub(super) async fn has_close<H: Harness>(harness: &Case<H>, source: &Source) -> bool {
     if has_engine(source) {
         return true;

@@ -1,4 +1,7 @@
-//! A driver that passes the calls to another one through an injector of faults.
+//! A driver that passes the calls to another one through an injector of faults. The crash test and the simulation use it.
+//!
+//! It forwards the methods of [`Driver`] one by one. One that is missing here gets the trait's default, and not the
+//! wrapped driver's.
 
 use bytes::Bytes;
 

@@ -1,4 +1,5 @@
-//! The faults of a run, and the text that repeats them.
+//! The faults of a run, and the text that repeats them, such as `seed-7,ack-1,crash-0.1.2`. Users pass that text to
+//! `CrashTest::replay`.
 
 use std::fmt;
 
@@ -18,11 +19,12 @@ impl Site {
     pub(super) const END: usize = 0;
 }
 
-/// One thing that production can do. A number is the place of a message in the [trace](super::trace::Trace).
+/// One thing that can go wrong in production. A number is the index of a message in the [trace](super::trace::Trace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// A copy arrives after the message was acked.
     Duplicate(usize),
+    /// The ack is lost, so the message arrives again as its next attempt.
     LostAck(usize),
     /// A second instance gets a copy while the first one handles the message.
     Concurrent(usize),
@@ -30,6 +32,7 @@ pub(super) enum Fault {
     Late(usize),
     /// The call stands still while its message is delivered again.
     LeaseEnd(Site),
+    /// All instances end at this site, and the service starts again.
     Crash(Site),
     /// The call stands still while a second instance handles another message.
     Meanwhile(Site, usize),
@@ -53,7 +56,7 @@ pub(super) enum Fault {
     Slow(Site),
     /// Like `LeaseEnd` after a long time, and the call is cancelled.
     CutOff(Site),
-    /// Like `Meanwhile` after a long time, which ends a lock with a time limit.
+    /// Like `Meanwhile` after a long time, which ends a lock with a timeout.
     Overtaken(Site, usize),
 }
 
@@ -68,6 +71,7 @@ impl Fault {
         }
     }
 
+    /// Returns true if the fault uses up an attempt, or takes the longest delay.
     fn is_costly(self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! Random numbers that a seed repeats.
+//! Seeded random numbers, so that a run of the crash test or the simulation can be repeated.
 
 use std::time::Duration;
 

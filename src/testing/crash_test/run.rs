@@ -79,7 +79,7 @@ pub(super) struct Outcome {
     pub(super) result: Result<(), String>,
 }
 
-/// `is_quiet` hides the panics of the service.
+/// Carries out the plan of `world`. `is_quiet` hides the panics of the service.
 pub(super) async fn run(fixture: &Fixture<'_>, world: World, is_quiet: bool) -> Outcome {
     let world = Arc::new(world);
     let result = run_and_assert(fixture, &world, is_quiet).await;
@@ -105,7 +105,7 @@ async fn run_and_assert(fixture: &Fixture<'_>, world: &Arc<World>, is_quiet: boo
     Ok(())
 }
 
-/// Awaits a function of the test within the time limit.
+/// Awaits a function of the test within the timeout.
 async fn call<T>(options: &Options, name: &str, future: impl Future<Output = T>) -> Result<T, String> {
     match within(&SystemClock, options.timeout, catch_quietly(future)).await {
         Some(result) => result.map_err(|panic| format!("{name} has failed: {panic}")),
@@ -119,7 +119,7 @@ async fn call<T>(options: &Options, name: &str, future: impl Future<Output = T>)
 /// Runs the service on a new thread. One that a handler blocks cannot be joined, so it is left behind.
 async fn serve(world: &Arc<World>, service: Service, is_quiet: bool) -> Result<(), String> {
     let (sender, receiver) = mpsc::sync_channel(1);
-    // The run and the wait for its blocking functions each have the time limit.
+    // The run and the wait for its blocking functions each have the timeout.
     let (world, limit) = (Arc::clone(world), world.options.timeout.min(LONGEST_WAIT) * 2 + GRACE);
     let running = thread::Builder::new().name("windlass-crash-test".to_owned()).spawn(move || {
         if is_quiet {

@@ -1,4 +1,6 @@
-//! Chooses the runs of a crash test, and reduces the one that fails.
+//! Chooses the runs of a crash test, reduces the one that fails, and reports the result.
+//!
+//! The first run has no faults. Its trace, the baseline, shows which faults are possible: see [`possible_faults`].
 
 use std::env::{self, VarError};
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use super::trace::{Trace, TracedMessage};
 use super::world::World;
 use super::{Options, REPLAY_VARIABLE, SEEDS_VARIABLE};
 
-/// The number of other messages that each one meets. Otherwise, the runs would grow with the square of the messages.
+/// The number of other messages with which each one is handled concurrently. Otherwise, the runs would grow with the
+/// square of the messages.
 const PARTNERS: usize = 4;
 
 /// The numbers of a crash test that has passed.
@@ -137,6 +140,7 @@ pub(super) async fn search(
 }
 
 impl Search<'_, '_> {
+    /// Runs one plan, and adds its numbers to the report.
     async fn check(&mut self, plan: &Plan, is_quiet: bool) -> Result<Trace, FailedRun> {
         let world = World::new(Arc::clone(&self.options), plan.clone(), Arc::clone(&self.baseline));
         let Outcome { trace, result } = run(self.fixture, world, is_quiet).await;
@@ -195,7 +199,7 @@ fn variable(name: &str) -> Result<Option<String>, String> {
 
 /// Returns one list for each kind of fault. Those that are easy to understand come first.
 pub(super) fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<Vec<Fault>> {
-    // A service that fails by itself may need all of its attempts, and a time limit or a failed publish would cost one.
+    // A service that fails by itself may need all of its attempts, and a timeout or a failed publish would cost one.
     let may_time_out = trace.serial.is_empty() && trace.messages.iter().all(|traced| !traced.was_retried);
     let is_unordered_input = |message, traced: &TracedMessage| {
         message < trace.initial_count && !traced.runs_alone && !trace.has_order(&traced.queue)
@@ -223,6 +227,7 @@ pub(super) fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<V
     kinds.into_iter().filter(|faults| !faults.is_empty()).collect()
 }
 
+/// Returns the messages for which a handler was called, each with its index.
 fn handled(trace: &Trace) -> impl Iterator<Item = (usize, &TracedMessage)> {
     trace.messages.iter().enumerate().filter(|(_, traced)| traced.calls > 0)
 }
@@ -253,7 +258,8 @@ fn at_waits(trace: &Trace, fault: fn(Site) -> Fault, applies: impl Fn(&TracedMes
         .collect()
 }
 
-/// Leaves out the calls whose retry could be the last one, or would break the order that the test has promised.
+/// Returns this fault for each of the sites. Leaves out the calls whose retry could be the last one, or would break the
+/// order that the test has promised.
 fn at_publishes(trace: &Trace, fault: fn(Site) -> Fault, sites: &[Site]) -> Vec<Fault> {
     let allowed = sites.iter().copied().filter(|site| match *site {
         Site::Call { message, .. } => {
@@ -275,6 +281,7 @@ fn partners(trace: &Trace, message: usize) -> Vec<usize> {
     others
 }
 
+/// Returns this fault for each wait, and each message that a second instance may handle during it.
 fn interruptions(trace: &Trace, fault: fn(Site, usize) -> Fault) -> Vec<Fault> {
     let mut faults = Vec::new();
     for (site, message) in waits(trace) {
@@ -293,7 +300,8 @@ fn pairs(trace: &Trace) -> Vec<Fault> {
 
 /// Returns the plan of a seed, with some of the `possible` faults.
 pub(super) fn draw_plan(seed: u64, possible: &[Vec<Fault>]) -> Plan {
-    // The order of the calls has its own numbers, so that it does not depend on the faults that a reduction removes.
+    // The scheduler draws the order of the calls from `seed`, and this uses `!seed`, so that the order does not
+    // depend on the faults that a reduction removes.
     let (mut random, mut faults) = (Random::new(!seed), Vec::new());
     for _ in 0..=random.below(Plan::MAX_FAULTS as u64) {
         let Some(mut fault) = random.choose(possible).and_then(|kind| random.choose(kind)).copied() else {

@@ -1,4 +1,7 @@
-//! The record of a run. That of the run without faults shows which faults are possible.
+//! The record of a run. That of the run without faults, the baseline, shows which faults are possible.
+//!
+//! Faults name a message by its index in `messages`, which is called its number. The messages of the test have the same
+//! numbers in every run.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +12,7 @@ use crate::message::Message;
 pub(super) struct Trace {
     /// The messages of the test, and then all others in the order in which the service got them.
     pub(super) messages: Vec<TracedMessage>,
-    /// The number of the messages of the test.
+    /// The number of messages from `CrashTest::publish`.
     pub(super) initial_count: usize,
     /// The places at which the service can crash.
     pub(super) sites: Vec<Site>,
@@ -41,6 +44,7 @@ pub(super) struct TracedMessage {
     pub(super) key: Option<u64>,
     /// True if the broker delivers only one message of its key at a time.
     pub(super) runs_alone: bool,
+    /// The number of handler calls that have begun for it.
     pub(super) calls: usize,
     /// The number of messages that were published with this id, and have not been fetched yet.
     pub(super) unfetched: usize,
@@ -51,7 +55,7 @@ pub(super) struct TracedMessage {
 }
 
 impl Trace {
-    /// Adds a message of the test. It has its own place even if its id is known, so that the user can count them.
+    /// Adds a message of the test. It has its own number even if its id is known, so that the user can count them.
     pub(super) fn add_initial(&mut self, queue: &str, message: &Message) {
         self.add(queue, message).unfetched = 0;
         self.initial_count += 1;
@@ -59,7 +63,7 @@ impl Trace {
         self.messages[first].unfetched += 1;
     }
 
-    /// Returns the place of a message. Adds it if it is new.
+    /// Returns the number of a message. Adds it if it is new.
     pub(super) fn number(&mut self, queue: &str, message: &Message) -> usize {
         let found =
             self.messages.iter().position(|traced| traced.id == message.id() && traced.queue == queue);
@@ -84,7 +88,7 @@ impl Trace {
 
     /// Returns true if others may overtake a message of this or a later run.
     ///
-    /// The key of a message that the service has published is unknown until it arrives, so it keeps its place.
+    /// The key of a message that the service has published is unknown until it arrives, so it is never delayed.
     pub(super) fn may_be_late(&self, message: usize, queue: &str) -> bool {
         !self.serial.contains(queue) && (message < self.initial_count || !self.ordered.contains(queue))
     }

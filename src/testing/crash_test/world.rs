@@ -1,7 +1,16 @@
-//! The state of one run: its broker, its calls, and the faults that are still to come.
+//! The state of one run: its broker, its handler calls, and the faults that are still to come.
 //!
-//! A run has its own thread, on which all instances of the service run. The run is the probe of that thread,
-//! which is how code finds it.
+//! A run has its own thread, on which all instances of the service run. It is installed as the probe of that thread,
+//! which is how [`World::current`] finds it. The service stops at a gate after each wait, so that the test decides what
+//! happens next. The children of this module share the state:
+//!
+//! - `scheduler` runs the instances, and chooses the next step.
+//! - `gates` stops the service, and injects the faults that happen at a wait.
+//! - `calls` follows the calls of consumers, and puts a gate behind each of their waits.
+//! - `connection` wraps the memory driver, and injects the faults of the broker.
+//!
+//! A generation is one life of the service. It ends with a crash, a shutdown, or an error of the broker, and the
+//! scheduler then starts the next.
 
 mod calls;
 mod connection;
@@ -33,21 +42,24 @@ use crate::message::Message;
 /// The time for which the service runs on after a publish has failed outside of a consumer.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
-/// The first delay. It is shorter than that of a retry, because the other message may need this one.
+/// The first delay of a withheld message. It is shorter than that of a retry, because the awaited message may need this
+/// one.
 const FIRST_WITHHOLD: Duration = Duration::from_millis(500);
 
-/// The number of delays, which double. Together, they outlast the longest wait for a batch.
+/// The number of such delays, which double. Together, they outlast the longest wait for a batch.
 const MAX_WITHHOLDS: u32 = 12;
 
 /// The real time after which a call that waits for I/O is taken to wait for a lock of another call.
 const IO_TIMEOUT: Duration = Duration::from_millis(25);
 
-/// The same for the start function, which opens connections.
+/// Like [`IO_TIMEOUT`], for the start function, which opens connections.
 const START_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay of the first late message of a plan. The clock moves only when all other messages are handled.
 const LATENESS: Duration = Duration::from_millis(100);
 
+/// One run. Its lock is not reentrant: a method that takes the state gets it from its caller, and any other must be
+/// called without the lock.
 pub(super) struct World {
     pub(super) options: Arc<Options>,
     pub(super) plan: Plan,
@@ -55,7 +67,7 @@ pub(super) struct World {
     baseline: Arc<Trace>,
     pub(super) clock: ControlledClock,
     pub(super) memory: MemoryBroker,
-    /// Notified when a delivery is handed to an instance.
+    /// Notified when a fault injects a delivery for an instance.
     injected: Notify,
     /// Notified when a call reaches a gate or ends.
     moved: Notify,
@@ -123,7 +135,7 @@ impl World {
         self.state.lock()
     }
 
-    /// Runs `work` as other code than the current one.
+    /// Runs `work` with a changed [`Current`], and restores that afterwards.
     fn running<R>(&self, change: impl FnOnce(&mut Current), work: impl FnOnce() -> R) -> R {
         /// A handler can panic.
         struct Restore<'a>(&'a World, Current);
@@ -150,6 +162,7 @@ impl World {
         self.note_traffic(&mut self.lock());
     }
 
+    /// Records that a message was published, fetched or settled, which postpones the end of the run.
     fn note_traffic(&self, state: &mut State) {
         state.last_traffic = self.clock.now();
         state.polled.clear();
@@ -217,7 +230,10 @@ impl World {
         self.note_traffic(&mut state);
     }
 
-    /// Returns a delay if the first instance must not get this message yet.
+    /// Returns a delay if the first instance must not get this message yet, because a fault pairs it with another one: on
+    /// two instances, or in one batch.
+    ///
+    /// The message stays in its queue with that delay, so it arrives anyway if the other one never comes.
     fn withhold(&self, state: &mut State, number: usize) -> Option<Duration> {
         let awaited = state.faults.iter().find_map(|fault| self.awaited_by(state, *fault, number))?;
         let is_about_to_start = !state.deliveries.is_empty()
@@ -256,9 +272,10 @@ impl World {
         }
     }
 
-    /// Hands a message to the second instance if the plan has the fault `with` that message. Returns the name of the message.
+    /// Delivers a message to the second instance if the plan has the fault `with` that message. Returns the name of the
+    /// message.
     ///
-    /// `call` stands still until the other call begins or, if the hold `until_settled`, until its message is settled.
+    /// `call` is held until the other call begins or, with `until_settled`, until that message is settled.
     fn deliver_to_second(
         &self,
         state: &mut State,
@@ -360,9 +377,10 @@ impl World {
         }
     }
 
-    /// Hands the message of a call to the second instance, or to the only one. Returns the token of the new delivery.
+    /// Delivers the message of a call to the second instance, or to the only one. Returns the token of the new delivery.
     ///
-    /// Returns `None` if the message is not in flight on the memory broker.
+    /// `ends_first` ends the first delivery, as an expired lease does. Returns `None` if the message is not in flight on
+    /// the memory broker.
     fn deliver_again(&self, state: &mut State, call: u64, number: usize, ends_first: bool) -> Option<u64> {
         let first = state.calls.get(&call).map(|call| call.instance).filter(|first| !first.is_second)?;
         let queue = &state.trace.messages[number].queue;
@@ -405,7 +423,8 @@ pub(super) async fn wait_at_point(label: &str) {
     gates::wait_at_gate(|| GateKind::Point(label.to_owned())).await;
 }
 
-/// `calls`, `gates`, `holds`, `deliveries` and `restart` belong to the current generation, because a crash clears them.
+/// The mutable part of a run. `calls`, `gates`, `holds`, `deliveries` and `restart` belong to the current generation, and
+/// are cleared when it ends.
 pub(super) struct State {
     current: Current,
     generation: u32,
@@ -449,7 +468,7 @@ impl State {
         instance.generation != self.generation
     }
 
-    /// Returns true if the plan has this fault, which must then happen.
+    /// Removes a fault from those to come. Returns true if the plan had it, and the caller must then make it happen.
     fn take_fault(&mut self, fault: Fault) -> bool {
         let index = self.faults.iter().position(|planned| *planned == fault);
         index.map(|index| self.faults.remove(index)).is_some()
@@ -528,9 +547,9 @@ impl State {
 /// One start of the service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct InstanceId {
-    /// The number of crashes before the start.
+    /// The number of crashes and restarts before the start.
     generation: u32,
-    /// True for the instance that gets only the messages which a fault hands to it.
+    /// True for the instance that gets only the messages which a fault injects for it.
     is_second: bool,
 }
 
@@ -572,6 +591,7 @@ struct Call {
     caller: Caller,
     /// The first message, and the number of this call among those for it.
     subject: Option<(usize, usize)>,
+    /// The number of its waits so far.
     waits: usize,
     /// `None` outside of a consumer.
     cancellation: Option<CancellationToken>,
@@ -605,10 +625,10 @@ impl Call {
 /// A message that an instance has not settled yet.
 struct Delivery {
     instance: InstanceId,
-    /// The place of the message in the trace.
+    /// The index of the message in the trace.
     number: usize,
     message: Message,
-    /// False while a further delivery waits for its instance.
+    /// False while an injected delivery waits for its instance.
     is_fetched: bool,
 }
 
@@ -618,7 +638,8 @@ impl Delivery {
     }
 }
 
-/// The reasons for which the current generation may end.
+/// The reasons for which the current generation may end without a crash: a shutdown, or an error of the broker.
+/// Production then starts the service again.
 #[derive(Default)]
 struct Restart {
     /// The consumers of the first instance.
@@ -626,6 +647,7 @@ struct Restart {
     is_shutting_down: bool,
     /// True after a fault that can end the start function with an error, such as a stale ack.
     expects_error: bool,
+    /// The time of a planned restart, on the clock of the broker.
     due: Option<Instant>,
 }
 
@@ -643,6 +665,7 @@ impl Restart {
     }
 }
 
+/// The clock of the broker in a run. It notes which calls sleep, so that the scheduler can skip that time.
 #[derive(Debug)]
 struct RunClock(ControlledClock);
 
@@ -663,7 +686,8 @@ impl Clock for RunClock {
         })
     }
 
-    /// The call waits for its work, and skipping the limit would end each real request with a timeout.
+    /// Does not count as a sleep. The call waits for its work, and skipping ahead would end each real request with a
+    /// timeout.
     fn time_limit(&self, duration: Duration) -> Sleep {
         self.0.sleep(duration)
     }

@@ -1,4 +1,6 @@
 //! Fuzzes Avro. The first line of an input is a schema, and the rest is a body.
+//!
+//! `check` asserts a property for any input, `samples` are valid inputs to mutate, and `extremes` test the limits.
 
 use std::collections::BTreeMap;
 

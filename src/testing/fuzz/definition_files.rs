@@ -1,4 +1,6 @@
 //! Fuzzes the definitions that RabbitMQ exports.
+//!
+//! `check` asserts a property for any input, `samples` are valid inputs to mutate, and `extremes` test the limits.
 
 use crate::broker::topology::Definitions;
 use crate::drivers::shared::fuzzing::{Parser, join, numbered};

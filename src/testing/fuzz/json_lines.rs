@@ -1,4 +1,6 @@
 //! Fuzzes one line of JSON Lines.
+//!
+//! `check` asserts a property for any input, `samples` are valid inputs to mutate, and `extremes` test the limits.
 
 use crate::drivers::shared::fuzzing::{Parser, assert_same, join, must, numbered};
 use crate::tools::json_lines::{read, write};

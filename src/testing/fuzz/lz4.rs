@@ -1,4 +1,6 @@
 //! Fuzzes bodies that are compressed with lz4.
+//!
+//! `check` asserts a property for any input, `samples` are valid inputs to mutate, and `extremes` test the limits.
 
 use std::io::Write;
 

@@ -1,4 +1,6 @@
 //! Fuzzes the properties that drivers store as JSON.
+//!
+//! `check` asserts a property for any input, `samples` are valid inputs to mutate, and `extremes` test the limits.
 
 use crate::drivers::shared::fuzzing::{self, Parser, assert_same, join, must, numbered};
 use crate::message::Message;

@@ -1,4 +1,6 @@
 //! Fuzzes the outline of `.proto` files.
+//!
+//! `check` asserts a property for any input, `samples` are valid inputs to mutate, and `extremes` test the limits.
 
 use crate::codec::ConfluentProtobuf;
 use crate::drivers::shared::fuzzing::{Parser, join};

@@ -14,10 +14,10 @@ use super::Parser;
 /// The variable with the number of inputs for each parser.
 const CASES: &str = "WINDLASS_FUZZ_CASES";
 
-/// The time limit for one input. The largest ones need about a second, or minutes with a quadratic parser.
+/// The timeout for one input. The largest ones need about a second, or minutes with a quadratic parser.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The stack of a worker of tokio.
+/// The stack size of a tokio worker.
 const STACK: usize = 2 << 20;
 
 /// The limits of numbers, and bytes with a meaning in one of the formats.

@@ -24,13 +24,17 @@ const RESPONSE_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
-/// Neither the address of a client nor its headers show who it is: behind a proxy, each request comes from this machine.
+/// The check that admits a request. None uses the address of a client or its headers: behind a proxy, each request comes
+/// from this machine.
 #[derive(Clone)]
 pub(super) enum Access {
     Token(Arc<str>),
+    /// The service checks logins before the router.
     Delegated,
 }
 
+/// The middleware that checks each request, and adds the security headers to its response. The flag is true for a
+/// read-only dashboard.
 pub(super) async fn guard(
     State((access, is_read_only)): State<(Access, bool)>,
     request: Request,
@@ -66,6 +70,7 @@ fn intercept(access: &Access, is_read_only: bool, request: &Request) -> Option<R
     if is_read_only && !request.method().is_safe() { forbidden("This dashboard is read-only.") } else { None }
 }
 
+/// Returns a header. One that is not ASCII counts as empty.
 fn text<'a>(request: &'a Request, name: &str) -> Option<&'a str> {
     request.headers().get(name).map(|value| value.to_str().unwrap_or_default())
 }
@@ -74,6 +79,7 @@ fn host(request: &Request) -> Option<&str> {
     text(request, "host").or(request.uri().authority().map(Authority::as_str))
 }
 
+/// Returns true for a cross-site request (CSRF), except for following a link.
 fn is_from_other_site(request: &Request, has_cookie: bool) -> bool {
     let is_link = request.method().is_safe() && text(request, "sec-fetch-dest") == Some("document");
     match (text(request, "sec-fetch-site"), text(request, "origin")) {
@@ -87,6 +93,7 @@ fn is_from_other_site(request: &Request, has_cookie: bool) -> bool {
     }
 }
 
+/// Compares in constant time, so that the timing does not reveal the secret.
 fn is_equal(given: &[u8], secret: &str) -> bool {
     given.ct_eq(secret.as_bytes()).into()
 }

@@ -1,4 +1,4 @@
-//! The form that edits a dead letter for its redrive.
+//! The form that edits a dead letter for its redrive. Submitting it plans a job, which the user then confirms.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -26,8 +26,10 @@ const MAX_HEADER: usize = 1_100;
 /// The size of the longest text. The server accepts forms of 2 MiB, in which a line break takes six bytes.
 const MAX_DRAFT_BYTES: usize = 256 << 10;
 
+/// The start of a mark such as `⟨U+202E⟩`.
 const MARK: &str = "⟨U+";
 
+/// The fields of the form.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Fields {
@@ -115,7 +117,7 @@ pub(super) async fn plan(
     let planned = async {
         let status = app.idle_status(&selection).await?;
         let (edit, preview) = fields.edit(&app.dead_letter(&selection).await?).map_err(fail)?;
-        // The question warns if the dead letter has expired.
+        // The confirmation warns if the dead letter has expired.
         let letters = selection.letters(&app.overview).limit(1).edit(edit).include_expired();
         app.jobs
             .plan_letters(Task::Edit, status, selection.clone(), letters, Some(preview))
@@ -137,6 +139,10 @@ fn invalid(text: &'static str) -> Error {
     Error::new(ErrorKind::Invalid, "edit").with_message(text)
 }
 
+/// A body as the text of a form. Turning it back changes only what the user has changed.
+///
+/// A browser sends each line break as CRLF, and shows or keeps some characters badly. So those become marks such as
+/// `⟨U+202E⟩`, and line breaks get back the form that they had.
 pub(super) struct Draft {
     /// Has LF for each line break.
     pub(super) text: String,
@@ -167,7 +173,8 @@ impl Draft {
     }
 }
 
-/// Also marks the first character of anything that looks like a mark.
+/// Replaces each CR and each deceptive character with a mark. Also marks the first character of anything that looks like
+/// a mark.
 fn with_marks(body: &str) -> String {
     let (hidden, mut text) =
         (HashSet::<_>::from_iter(deceptive(body).map(|(index, _)| index)), String::new());

@@ -1,4 +1,8 @@
-//! Owns the tasks that read dead letters or change a queue, and remembers the changes.
+//! The dashboard's changes to a queue, and their pages: the confirmation, the progress and the result.
+//!
+//! A POST to a `plan-…` route finds the messages, and stores a [`Job`] that has changed nothing yet. A POST to `run`
+//! confirms it, and starts a tokio task, which goes on if the browser leaves. Jobs exist only in memory, so a restart
+//! forgets them.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, VecDeque};
@@ -35,13 +39,14 @@ const MAX_JOBS: usize = 16;
 /// The time within which a job must be confirmed.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
+/// Remembers the jobs, and owns the tasks that read dead letters or change a queue. Dropping it asks those to stop.
 pub(super) struct Jobs {
     clock: Arc<dyn Clock>,
     tasks: TaskTracker,
     stopping: CancellationToken,
     /// A lock for each dead-letter queue. On RabbitMQ and SQS, two readers would each see only a part.
     queue_locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Oldest first.
+    /// Oldest first. Take this lock before that of a job's stage.
     jobs: Mutex<VecDeque<Arc<Job>>>,
 }
 
@@ -88,6 +93,7 @@ impl Jobs {
             .unwrap_or_else(|error| Err(Error::new(ErrorKind::Other, "read dead letters").with_source(error)))
     }
 
+    /// Spawns a task that takes the lock of the queue, runs `work`, and passes the result to `finish` before it unlocks.
     fn spawn<T: 'static, R: Send + 'static>(
         &self,
         status: &QueueStatus,
@@ -131,6 +137,7 @@ impl Jobs {
         Ok(self.add(job, Work::Letters(Box::new(plan))))
     }
 
+    /// Stores a new job for a planned change of waiting messages, or of a whole queue.
     pub(super) fn add_repair(
         &self,
         task: Task,
@@ -178,6 +185,7 @@ impl Jobs {
         (job, reporter)
     }
 
+    /// Stores a planned job. If there are too many, forgets the oldest one that is not running.
     fn add(&self, job: Job, work: Work) -> Arc<Job> {
         let job =
             Arc::new(Job { planned_at: self.clock.now(), stage: Mutex::new(Stage::Planned(work)), ..job });
@@ -252,6 +260,7 @@ impl Drop for Jobs {
     }
 }
 
+/// The kind of a job. `Redrive`, `Edit` and `Purge` change dead letters, and the others the queue itself.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Task {
     Redrive,
@@ -264,12 +273,13 @@ pub(super) enum Task {
     DeleteQueue,
 }
 
-/// A task, from its question to its result.
+/// One change, from its confirmation to its result.
 pub(super) struct Job {
     /// Random, so that no other site can confirm the job.
     id: String,
     pub(super) task: Task,
     pub(super) selection: Selection,
+    /// The numbers that the user confirms.
     pub(super) planned: Summary,
     /// Only for dead letters.
     pub(super) breakdown: Option<Breakdown>,
@@ -308,17 +318,20 @@ pub(super) struct Preview {
     pub(super) body: Option<Body>,
 }
 
+/// A job goes through these in order, and runs at most once.
 pub(super) enum Stage {
     Planned(Work),
     Running,
     Ended(Result<Summary>),
 }
 
+/// The plan that a job runs.
 pub(super) enum Work {
     Letters(Box<Plan>),
     Live(Box<live::Plan>),
 }
 
+/// Returns the name under which the tasks for a queue exclude each other. Queues that share a dead-letter queue share it.
 fn lock_name(status: &QueueStatus) -> &str {
     status.dead_letter_queue.as_ref().unwrap_or(&status.queue)
 }
@@ -406,7 +419,9 @@ impl Labels {
     }
 }
 
+/// The stage of a job, as its page shows it.
 enum Step {
+    /// The job waits for its confirmation.
     Question,
     Running(Summary),
     Done(Summary),
@@ -448,6 +463,7 @@ impl JobState {
         text::counted(self.count(summary), self.words.thing)
     }
 
+    /// Returns true if the job would change nothing.
     fn is_useless(&self) -> bool {
         self.count(&self.planned) == Count::Exact(0) && self.job.task != Task::DeleteQueue
     }
@@ -478,6 +494,7 @@ impl JobState {
         }
     }
 
+    /// Returns the command that the user confirms, such as "Delete 3 dead letters".
     fn order(&self) -> String {
         let things = self.affected(&self.planned);
         match self.job.task {
@@ -488,11 +505,11 @@ impl JobState {
     }
 }
 
-/// Returns the route that finds the messages of a task, and leads to its question.
+/// Returns the route that finds the messages of a task, and leads to its confirmation.
 pub(super) fn plan(task: Task) -> MethodRouter<Arc<App>> {
     post(move |State(app): State<Arc<App>>, Query(selection): Query<Selection>| async move {
         let is_for_letters = matches!(task, Task::Redrive | Task::Purge);
-        // A condition that a task would ignore must not select all.
+        // A task that ignored a filter would take more messages than the user has selected.
         let has_unsupported_filter = match task {
             Task::Empty | Task::DeleteQueue => selection.has_filter(),
             _ if is_for_letters => selection.list.is_some() || selection.place.is_some(),
@@ -520,7 +537,7 @@ async fn add_job(
     selection: Selection,
 ) -> Result<Arc<Job>, Error> {
     let (overview, options) = (&app.overview, &app.overview.options_for(selection.group()));
-    // The question shows the filters and the count, so a selection without a filter is no accident.
+    // The confirmation shows the filters and the count, so a selection without a filter is no accident.
     let repair = match task {
         Task::Redrive | Task::Edit | Task::Purge => {
             let letters = selection.letters(overview).all();
@@ -535,6 +552,7 @@ async fn add_job(
     Ok(app.jobs.add_repair(task, status, selection, repair?))
 }
 
+/// Redirects to the page of a job.
 pub(super) fn show(job: &Job) -> Response {
     Redirect::to(&job.url("job")).into_response()
 }
@@ -552,7 +570,8 @@ pub(super) async fn job(State(app): State<Arc<App>>, Query(id): Query<JobId>) ->
     Ok(render(&JobPage { frame: app.frame(), state: JobState::new(&job), groups, job }))
 }
 
-/// Also answers for an unknown job, because after an error the page would go on showing its progress.
+/// Renders the part of the page that refreshes itself. Also succeeds for an unknown job, because after an error the page
+/// would go on showing its progress.
 pub(super) async fn job_live(State(app): State<Arc<App>>, Query(JobId { id }): Query<JobId>) -> Response {
     app.jobs.find(&id).map_or_else(|| render(&LostJob), |job| render(&JobState::new(&job)))
 }

@@ -1,4 +1,4 @@
-//! The pages that read dead letters: those of a queue, and a single one.
+//! The pages that read dead letters: those of a queue, and a single one. Each request scans the dead-letter queue again.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -48,6 +48,7 @@ struct QueuePage {
     found: Result<Found, String>,
 }
 
+/// The result of the scan for one page.
 struct Found {
     summary: Summary,
     /// True if a match has a kind.
@@ -188,9 +189,14 @@ pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<
     Ok(render(&MessagePage::new(&app, &selection.of_list(None), selection.whole, message, facts).await))
 }
 
+/// Cuts one page out of the dead letters of a scan, in bounded memory. Does no I/O.
+///
+/// Each page is a new scan. Between two of them, the queue can change its order, and gain or lose dead letters. So the
+/// order depends only on the dead letters themselves, and a page starts at a [`cursor`] instead of at an offset.
 pub(super) struct Pager<T> {
     selection: Selection,
-    /// The rows from the cursor of the selection on, up to the first one of the next page. The number tells twins apart.
+    /// The rows from the selection's cursor on, up to the first one of the next page. The number separates identical dead
+    /// letters.
     kept: BTreeMap<(String, u64), T>,
     /// The number of dead letters before that cursor.
     earlier: u64,
@@ -250,7 +256,8 @@ impl<T> Pager<T> {
     }
 }
 
-/// Returns a text that sorts by the time, and within its second by the id. A shorter id comes first, as a smaller number does.
+/// Returns the sort key of a dead letter: by its time, and within that second by its id. A shorter id comes first, as a
+/// smaller number does.
 fn cursor(message: &Message) -> String {
     let seconds = time_of_death(message)
         .and_then(|at| at.duration_since(UNIX_EPOCH).ok())

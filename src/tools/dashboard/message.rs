@@ -30,6 +30,7 @@ pub(super) struct MessagePage {
     /// Selects only this message.
     selection: Selection,
     id: String,
+    /// The label and the value of each row above the headers.
     facts: Vec<(&'static str, String)>,
     headers: Vec<(String, String)>,
     more_headers: usize,
@@ -96,13 +97,14 @@ impl MessagePage {
     }
 }
 
+/// Decodes the messages whose schemas are in a schema registry.
 #[derive(Clone, Default)]
 pub(super) struct Records {
     #[cfg(feature = "confluent-avro")]
     pub(super) viewer: Option<RecordViewer>,
 }
 
-/// A body or a key.
+/// A body or a key, with its schema id.
 pub(super) struct Decoded {
     pub(super) id: Option<SchemaId>,
     /// `None` without an id or without a registry.

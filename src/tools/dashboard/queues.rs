@@ -1,4 +1,5 @@
-//! The live counts: of all queues, and of one.
+//! The live counts of all queues and of one, with their charts and warnings. The script of a page polls the `…_live`
+//! routes to refresh them.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::error::{Chain, Escaped};
 use crate::tools::overview::monitor::{Fault, Snapshot};
 use crate::tools::overview::{Count, Counts, Flow, HISTORY, History, QueueStatus, StuckReason, Verdict};
 
-/// The label, the style and the source of each number.
+/// The label, the CSS class and the getter of each number. `Queues::new` relies on their order.
 const NUMBERS: [(&str, &str, Number); 4] = [
     ("Ready", "ready", Counts::ready),
     ("Delayed", "delayed", Counts::delayed),
@@ -41,7 +42,7 @@ type Number = fn(&Counts) -> Count;
 #[template(path = "cards.html")]
 pub(super) struct Cards {
     fault: Option<Fault>,
-    /// The title and the text of the warning for a queue that needs a look.
+    /// The title and the text of the warning for a queue that needs attention.
     warning: Option<(String, &'static str)>,
     remark: Option<String>,
     /// The queues whose verdict is not known yet.
@@ -67,6 +68,7 @@ struct Cell {
     is_faint: bool,
 }
 
+/// One queue in the overview.
 struct Row {
     selection: Selection,
     /// Each with the URL of its list, if it has one.
@@ -86,6 +88,7 @@ struct Row {
     job: Option<String>,
 }
 
+/// The part of the overview that refreshes itself.
 #[derive(Template)]
 #[template(path = "queues.html")]
 struct Queues {
@@ -257,10 +260,12 @@ fn describe_flow(status: &QueueStatus) -> String {
     }
 }
 
+/// One number of a history, as the paths of an SVG image that is 100 units wide and 30 high.
 #[derive(Default)]
 pub(super) struct Chart {
     pub(super) line: String,
     pub(super) area: String,
+    /// The highest value, and the time that the chart covers.
     pub(super) peak: u64,
     pub(super) span: Duration,
 }
@@ -299,7 +304,7 @@ impl Chart {
     }
 }
 
-/// Returns the title and the next step, if the verdict is a warning.
+/// Explains a verdict to the person on call. Returns the title and the next step, if it is a warning.
 pub(super) fn advice(verdict: Verdict) -> Option<(String, &'static str)> {
     Some(match verdict {
         Verdict::Stuck(StuckReason::NoConsumer) => (

@@ -1,4 +1,6 @@
 //! The query of a URL that selects a queue, and some of its dead letters or waiting messages.
+//!
+//! The names of the fields are the parameters of URLs that people bookmark and share, so they must not change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,10 +51,11 @@ impl List {
     }
 }
 
-/// A form sends its empty fields, too, so an empty text is no condition.
+/// The parameters of a page. A form sends its empty fields, too, so an empty text is no condition.
 #[derive(Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Selection {
+    /// The queue, and its consumer group, which is empty for the default one.
     pub(super) name: String,
     pub(super) group: String,
     /// `None` for dead letters.
@@ -75,11 +78,11 @@ pub(super) struct Selection {
     pub(super) label: String,
     /// The fingerprint of one message.
     pub(super) letter: Option<u64>,
-    /// The place of one waiting message, because others can have its fingerprint.
+    /// The storage position of one waiting message, as a hash, because others can have the same fingerprint.
     pub(super) place: Option<u64>,
-    /// The [place](super::letters) of the first shown dead letter.
+    /// The cursor of the first shown dead letter. `letters.rs` defines its format.
     pub(super) from: String,
-    /// The number of matches between that place, or the start, and the shown ones.
+    /// The number of matches between that cursor, or the start, and the shown ones.
     pub(super) skip: u64,
     /// True if the oldest dead letters are shown first, and not the newest.
     pub(super) oldest_first: bool,
@@ -135,7 +138,7 @@ impl Selection {
         Self { from: String::new(), skip: 0, ..self.clone() }
     }
 
-    /// Narrows the selection to a group. An id would overrule that.
+    /// Narrows the selection to a group. Clears the id, because the page ignores a group if it has one.
     pub(super) fn in_group(&self, CauseGroup { key, cause, error, .. }: &CauseGroup) -> Self {
         let cause = cause.as_deref().unwrap_or("unknown cause");
         let label = error.as_ref().map_or(cause.into(), |error| format!("{cause}: {error}"));
@@ -294,6 +297,7 @@ impl Selection {
         self.url_without(page, "")
     }
 
+    /// Returns the relative URL of a page for this selection, without the parameter that has this name.
     fn url_without(&self, page: &str, parameter: &str) -> String {
         let (filters, skip) = (self.filter_fields(), self.skip.to_string());
         let flag = |is_set| if is_set { "true" } else { "" };
@@ -326,6 +330,7 @@ fn given(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
+/// Returns a name as it was typed, and without the spaces that copying often adds around it.
 fn names(text: &str) -> Vec<String> {
     given(text).map(spellings).unwrap_or_default()
 }

@@ -90,7 +90,8 @@ pub(super) fn start(text: &str, room: usize) -> String {
         .map_or_else(|| text.into(), |start| format!("{start}…"))
 }
 
-/// Returns the start that has room for this many letters. A mark takes the room of its eight.
+/// Returns the start of a text that is at most `room` characters wide. A deceptive character counts as 8, the width of
+/// its mark `⟨U+202E⟩`.
 fn fitting(text: &str, room: usize) -> &str {
     let (mut marks, mut used) = (deceptive(cut(text, room * MAX_CHARACTER)).peekable(), 0);
     let end = text.char_indices().find(|&(index, _)| {

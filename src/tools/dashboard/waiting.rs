@@ -47,6 +47,7 @@ impl WaitingPage {
     }
 }
 
+/// The messages of one page. Each flag is true if a row has a value for that optional column.
 struct Found {
     rows: Vec<Row>,
     has_keys: bool,
@@ -152,7 +153,8 @@ fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTi
     }
 }
 
-/// Most brokers do not record the fetch, which cannot be earlier than the due time.
+/// Returns the time for which a message has been in flight. Most brokers do not record the fetch, but it cannot be
+/// earlier than the due time.
 fn held_for(waiting: &WaitingMessage, now: SystemTime) -> String {
     match (waiting.fetched_at, waiting.due_at) {
         (Some(time), _) => age(now.duration_since(time).unwrap_or_default()),

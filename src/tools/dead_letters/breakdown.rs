@@ -1,4 +1,7 @@
-//! Counts dead letters by their cause and their last error, in bounded memory. Does no I/O.
+//! Counts dead letters by their cause, their last error and their kind, in bounded memory. Does no I/O.
+//!
+//! Errors often differ only in an id. So each dead letter is counted twice: under the [`pattern`] of its error, and under
+//! the error itself (a variant). A pattern with few variants is reported as those, and any other as one group.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -84,18 +87,22 @@ impl CauseGroup {
     }
 }
 
+/// Returns the key of a group. The hasher has no random seed, because the dashboard puts keys into URLs.
 fn key(cause: Option<&str>, error: Option<&str>, is_rest: bool) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((cause, error, is_rest))
 }
 
+/// Returns true if a cause belongs to the group with this key, which can be a variant or a whole pattern.
 pub(super) fn is_in_group(cause: Option<&Cause>, group: u64) -> bool {
     let (code, error) = (cause.map(Cause::code), cause.and_then(Cause::detail));
     [without_positions, pattern].into_iter().any(|mask| key(code, error.map(mask).as_deref(), false) == group)
 }
 
+/// The counts of a scan so far.
 #[derive(Default)]
 pub(crate) struct Tally {
-    /// For each pattern, its group and the groups of its first few errors.
+    /// By the key of each pattern, its group and the groups of its first variants. One more than `MAX_VARIANTS` shows
+    /// that there are too many.
     patterns: HashMap<u64, (CauseGroup, Vec<CauseGroup>)>,
     kinds: KindCounter,
 }
@@ -143,7 +150,7 @@ impl Tally {
     }
 }
 
-/// The number of entries in the lists of all groups.
+/// Bounds the memory for kinds. Has the number of entries in the lists of all groups.
 #[derive(Default)]
 pub(super) struct KindCounter(usize);
 

@@ -54,11 +54,12 @@ impl Edit {
         self.body.is_some() && !matches!(plain_body(message), Ok(Cow::Borrowed(_)))
     }
 
+    /// Returns the edited message, or `Invalid` if a JSON body would be replaced with something else.
     pub(super) fn apply(&self, mut message: Message) -> Result<Message> {
         if let Some(body) = &self.body {
-            if let Some(fault) = json_fault(body)
-                .or_else(|| encoding_fault(body))
-                .filter(|_| readable_body(&message, MAX_BYTES).is_ok_and(|old| json_fault(&old).is_none()))
+            if let Some(fault) = json_error(body)
+                .or_else(|| encoding_error(body))
+                .filter(|_| readable_body(&message, MAX_BYTES).is_ok_and(|old| json_error(&old).is_none()))
             {
                 let text =
                     format!("the original body is JSON, so the new body must be valid JSON too: {fault}");
@@ -77,19 +78,21 @@ impl Edit {
     }
 }
 
-/// The check of the syntax skips the content of strings, which a consumer would refuse.
-fn encoding_fault(body: &[u8]) -> Option<String> {
+/// Returns the problem if the body is not UTF-8. [`json_error`] skips the content of strings, but a consumer would refuse
+/// them.
+fn encoding_error(body: &[u8]) -> Option<String> {
     (cfg!(feature = "json") && str::from_utf8(body).is_err())
         .then(|| "it is not valid UTF-8; save it as UTF-8".to_owned())
 }
 
+/// Returns the syntax error, if the body is not JSON.
 #[cfg(feature = "json")]
-fn json_fault(body: &[u8]) -> Option<String> {
+fn json_error(body: &[u8]) -> Option<String> {
     serde_json::from_slice::<serde::de::IgnoredAny>(body).err().map(|error| error.to_string())
 }
 
 #[cfg(not(feature = "json"))]
-fn json_fault(_: &[u8]) -> Option<String> {
+fn json_error(_: &[u8]) -> Option<String> {
     None
 }
 

@@ -1,7 +1,7 @@
-//! Finds the queue that has the dead letters.
+//! Finds the dead-letter queue of a queue, and counts its dead letters, including those that another run holds.
 //!
-//! That is the one which the driver names. If that is `<queue>.dlq` on RabbitMQ and does not exist, it is the one behind the
-//! dead-letter exchange, which only the management API shows.
+//! The driver names the dead-letter queue. If that is `<queue>.dlq` on RabbitMQ and does not exist, it is the queue
+//! behind the dead-letter exchange, which only the management API shows.
 
 use std::collections::HashMap;
 
@@ -22,12 +22,12 @@ pub(in crate::tools) struct Location {
     pub(in crate::tools) is_behind_exchange: bool,
 }
 
-/// The content of a dead-letter queue.
+/// The number of dead letters in a queue, and how far a command can rely on it.
 #[derive(Clone, Copy, Default)]
 pub(in crate::tools) struct Depth {
     /// The dead letters of which the broker knows.
     pub(super) known: u64,
-    /// The same number, unless further dead letters may exist.
+    /// The same number with its accuracy. Not exact if further dead letters may exist.
     pub(in crate::tools) count: Count,
     /// True if the count can lack dead letters that are ready, so that it must not end a run.
     pub(super) lags: bool,
@@ -46,6 +46,8 @@ impl Depth {
 }
 
 impl DeadLetters {
+    /// Returns the dead-letter queue. Fails with `NotFound` if the default one is missing on RabbitMQ, and no other is
+    /// known.
     pub(in crate::tools) async fn find(&self) -> Result<Location> {
         let named = self.named_by_driver().await?;
         if !self.broker.live_facts().has_dead_letter_exchanges || !self.is_default(&named) {
@@ -80,6 +82,7 @@ impl DeadLetters {
         ))
     }
 
+    /// Returns true if the location is `<queue>.dlq`, and the options did not name it.
     fn is_default(&self, location: &Location) -> bool {
         !location.may_be_shared && self.options.dead_letter_queue.is_none()
     }
@@ -103,7 +106,8 @@ impl DeadLetters {
         Error::new(ErrorKind::NotFound, "find queue").with_fix(cause, fix)
     }
 
-    /// Asks the management API only about another consumer. Otherwise, it may still report the previous command.
+    /// Counts the dead letters. Asks the management API only if the queue has another consumer, because its statistics
+    /// lag, and may still show the previous command.
     pub(super) async fn count_in(&self, location: &Location) -> Result<Depth> {
         let depth = self.count_with(location, None).await?;
         if depth.has_other_consumer
@@ -114,6 +118,7 @@ impl DeadLetters {
         Ok(depth)
     }
 
+    /// Counts the dead letters. `report` is that of the management API, which also knows those in flight.
     pub(in crate::tools) async fn count_with(
         &self,
         location: &Location,

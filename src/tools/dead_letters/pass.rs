@@ -1,12 +1,24 @@
-//! Passes once through a dead-letter queue with a source.
+//! The state of one pass through a dead-letter queue with a source. `run.rs` receives each dead letter here, and then
+//! calls `take`, `keep` or `skip`.
 //!
-//! A requeued dead letter would arrive again at once. So those that stay are held, and the oldest of them make room by
-//! moving to the end of the queue. At last, the others follow them, so that a limit still deletes the oldest first. Those of
-//! other queues are held for as long as possible, because they have other readers.
+//! # Dead letters that stay
+//!
+//! A requeued dead letter would arrive again at once. So those that stay are held unacked until the end. If too many are
+//! held, or for too long, the oldest move to the end of the queue. At last, the others follow them, so that a limit still
+//! deletes the oldest first. Those of other queues are pinned instead: held for as long as possible without moving,
+//! because they have other readers.
+//!
+//! # The end of a pass
+//!
+//! A pass ends when it has seen as many dead letters as were counted at its start. It must not follow newcomers, which
+//! are the dead letters that arrive after the start, because a redriven message can fail again at once. Two kinds of
+//! queue need more than the count: see [`LaggingCount`] and [`Overtaking`].
+//!
+//! # Priorities
 //!
 //! If the queue is sorted by priority, a copy only goes to the end of its own priority. That leaves a queue without mixed
-//! priorities as it was. A copy or a newcomer that arrives ahead of unseen dead letters is in their way, and moves behind
-//! all priorities when it must make room for them.
+//! priorities as it was. A copy or a newcomer that arrives ahead of unseen dead letters blocks them. When it must move,
+//! it is demoted: it goes behind all priorities.
 
 #[cfg(test)]
 #[cfg(any(feature = "amqp10", feature = "rabbitmq"))]
@@ -31,6 +43,7 @@ use crate::tools::conditions::{fingerprint, time_of_death};
 const MAX_HELD: usize = 1_000;
 const MAX_HELD_BYTES: usize = 32 << 20;
 const MAX_HELD_TIME: Duration = Duration::from_secs(600);
+/// The limit for pinned dead letters, which also have `MAX_HELD_BYTES` of their own.
 const MAX_PINNED: usize = 10_000;
 
 /// The number of newcomers without a priority after which a pass expects no overtaken dead letter beyond its count,
@@ -43,10 +56,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same if only newcomers arrive. Many of them can be ahead of the rest, so it is longer.
 const NEWCOMERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Beyond its count, a pass ends if no earlier dead letter arrives for this time.
+/// Beyond a count that lags, a pass ends if no dead letter from before its start arrives for this time.
 const LAG_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time in which an overtaken dead letter arrives. The queue has it ready, so it is usually prefetched.
+/// The time to wait for an overtaken dead letter beyond the count. The queue has it ready, so it is usually prefetched.
 const OVERTAKEN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The causes of messages that the broker has dead-lettered. A copy would lack the origin that the broker has recorded.
@@ -56,6 +69,7 @@ const CAUSES_OF_BROKERS: [&str; 6] =
 /// The margin for the time in a dead letter, which has whole seconds, and comes from the clock of another machine.
 pub(super) const SKEW: Duration = Duration::from_secs(60);
 
+/// A dead letter that stays, and may have to move to the end of the queue.
 struct Held {
     delivery: Delivery,
     fingerprint: u64,
@@ -64,25 +78,33 @@ struct Held {
     blocks_unseen: bool,
 }
 
+/// Owns the unsettled deliveries of the dead letters that stay. Call [`renew`](Self::renew) and
+/// [`take_overdue`](Self::take_overdue) between two receives, or their leases expire and they arrive again. End with
+/// [`finish`](Self::finish), which requeues them.
 pub(super) struct Pass<'a> {
     source: &'a dyn MessageSource,
     clock: &'a dyn Clock,
+    /// The count at the start, and how much of it is yet to be seen. At 0, the pass is beyond its count.
     total: u64,
     unseen: u64,
     /// The dead letters that stay, oldest first, and their total size.
     held: VecDeque<Held>,
     held_bytes: usize,
+    /// The dead letters that never move, and their total size: those of other queues, and newcomers beyond the count.
     pinned: Vec<Delivery>,
     pinned_bytes: usize,
+    /// The last renewal of the leases of the pinned dead letters.
     renewed_at: Instant,
-    /// The number of copies at the end of the queue for each fingerprint, and how many have just arrived in a row.
+    /// For each fingerprint, the number of copies that the pass has moved to the end of the queue, and not received
+    /// again.
     moved: HashMap<u64, u64>,
+    /// The number of such copies that have arrived since the last unseen dead letter.
     repeats: u64,
-    /// The arrival of the first newcomer since the pass has last got any further.
+    /// The arrival of the first newcomer since the pass last made progress.
     only_newcomers_since: Option<Instant>,
     /// True if the unseen dead letters cannot be reached.
     is_stuck: bool,
-    /// Set while the pass must look beyond a count that lags.
+    /// Set while the pass must go on beyond a count that lags.
     lagging: Option<LaggingCount>,
     /// Set if the queue is sorted by priority.
     overtaking: Option<Overtaking>,
@@ -91,6 +113,7 @@ pub(super) struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
+    /// `planned` has the fingerprints of the dead letters that a plan has found.
     pub(super) fn new(
         source: &'a dyn MessageSource,
         clock: &'a dyn Clock,
@@ -136,7 +159,8 @@ impl<'a> Pass<'a> {
             || overtaking.is_some_and(|overtaking| !overtaking.was_overtaken(message))
     }
 
-    /// Returns true for a copy that must be counted, because an equal dead letter was taken for it, and was not.
+    /// Returns true for a demoted copy that must be counted. An identical dead letter was mistaken for this copy, and so
+    /// was not counted itself.
     fn replaces_duplicate(&self, message: &Message) -> bool {
         self.is_demoted(message) && !self.moved.contains_key(&fingerprint(message))
     }
@@ -155,7 +179,7 @@ impl<'a> Pass<'a> {
             return self.skip_beyond_count(delivery);
         }
         let fingerprint = fingerprint(&delivery.message);
-        // The number of these two has a bound. Other newcomers can keep arriving.
+        // Redriven and moved copies are limited in number, so they count as progress. Other newcomers can keep arriving.
         if self.is_redriven(&delivery.message) || self.note_repeat(fingerprint) {
             self.only_newcomers_since = None;
         } else {
@@ -168,13 +192,14 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Nothing moves for the sake of dead letters that may not exist. If priorities can hide some, a limit ends the pass early.
+    /// Pins a newcomer that arrives beyond the count. It does not move, because there may be no unseen dead letter behind
+    /// it. If priorities can hide some, reaching a limit ends the pass early.
     fn skip_beyond_count(&mut self, delivery: Delivery) {
         let message = &delivery.message;
         let has_priorities = self.overtaking.as_ref().is_some_and(Overtaking::has_priorities);
         let has_enough_plain = message.priority().is_none() && self.pinned.len() >= MAX_PLAIN_NEWCOMERS;
         self.has_checked_beyond_count |= self.is_demoted(message);
-        // The number of the pass's own copies has a bound.
+        // The pass's own copies are limited in number, so they count as progress.
         if has_priorities && (self.is_redriven(message) || self.moved.contains_key(&fingerprint(message))) {
             self.only_newcomers_since = None;
         }
@@ -195,7 +220,8 @@ impl<'a> Pass<'a> {
         now - *self.only_newcomers_since.get_or_insert(now)
     }
 
-    /// Notes that no further dead letter arrives. Returns true if that completes the pass.
+    /// Notes that `receive` has returned `None`. Returns true if the pass is complete. A source that is not ready proves
+    /// nothing.
     pub(super) fn note_idle(&mut self) -> bool {
         if !self.is_stuck && self.source.health() == Health::Ready {
             self.lagging = None;
@@ -281,6 +307,7 @@ impl<'a> Pass<'a> {
         self.pinned.len() >= MAX_PINNED || self.pinned_bytes >= MAX_HELD_BYTES
     }
 
+    /// Returns true if no more can be pinned, and a copy of this dead letter would still name its origin.
     fn may_move_for_other_queue(&self, message: &Message) -> bool {
         let is_copyable = |letter: DeadLetter| {
             !letter.queue.is_empty() && !CAUSES_OF_BROKERS.contains(&letter.cause.code())
@@ -299,7 +326,8 @@ impl<'a> Pass<'a> {
         self.pinned.push(delivery);
     }
 
-    /// Returns a held dead letter that must move to the end of the queue now.
+    /// Returns a held dead letter that must move to the end of the queue now. The caller republishes it, and then acks
+    /// it.
     pub(super) fn take_overdue(&mut self) -> Option<Delivery> {
         let is_late = after(self.held.front()?.since, self.max_held_time()) <= self.clock.now();
         let follows_older = self.is_complete() && !self.moved.is_empty();
@@ -320,7 +348,7 @@ impl<'a> Pass<'a> {
         Some(delivery)
     }
 
-    /// Renews the leases of the neighbours, if it is time.
+    /// Renews the leases of the pinned dead letters, if that is due. Held ones move before their leases end.
     pub(super) async fn renew(&mut self) -> Result<()> {
         if self.clock.now() < after(self.renewed_at, self.max_held_time() / 2) {
             return Ok(());
@@ -342,6 +370,10 @@ impl<'a> Pass<'a> {
     }
 }
 
+/// Distinguishes newcomers from earlier dead letters if the count lags, as on SQS. Does no I/O.
+///
+/// Such a pass goes beyond its count, and takes all dead letters from before its start. A newcomer has a later time, or a
+/// recent time and the id of a dead letter that the pass has taken.
 pub(super) struct LaggingCount {
     start: SystemTime,
     /// The ids of the dead letters that have left the queue.
@@ -368,6 +400,12 @@ impl LaggingCount {
     }
 }
 
+/// Distinguishes newcomers from earlier dead letters in a queue that is sorted by priority. Does no I/O.
+///
+/// A newcomer can arrive ahead of earlier dead letters there, and must not use up the count. A redriven message that has
+/// failed again is known by its mark. Any other has only its time, which has whole seconds and comes from another clock.
+/// So each recent dead letter is uncertain, and lets the pass take one more beyond its count, if that one can have been
+/// overtaken.
 pub(super) struct Overtaking {
     /// The marks of the copies that are redriven, and of those that move behind all others.
     pub(super) redriven: Mark,
@@ -375,6 +413,7 @@ pub(super) struct Overtaking {
     start: SystemTime,
     /// The fingerprints of the dead letters that a plan has found before the start.
     planned: Option<Arc<HashSet<u64>>>,
+    /// The priorities of the dead letters within the count.
     counted: Overtakers,
     /// The number and the priorities of the counted dead letters that may have been newcomers.
     uncertain_count: u64,
@@ -410,8 +449,9 @@ impl Overtaking {
         self.planned.as_ref().is_some_and(|planned| planned.contains(&fingerprint(message)))
     }
 
-    /// Judges a dead letter within the count. A time in the future only shows that a clock is wrong. One soon after the start
-    /// may, too, unless the dead letter is more urgent than one that has arrived before it.
+    /// Returns true if a dead letter within the count is a newcomer. A time in the future only shows that a clock is
+    /// wrong. One soon after the start may, too, unless the dead letter has a higher priority than one that has arrived
+    /// before it.
     pub(super) fn has_overtaken(&self, message: &Message, now: SystemTime) -> bool {
         let margin = if self.counted.may_be_passed_by(message) { Duration::ZERO } else { SKEW };
         let since_start =
@@ -420,7 +460,8 @@ impl Overtaking {
             || since_start.is_some_and(|time| time > margin) && !self.is_planned(message)
     }
 
-    /// Judges a dead letter beyond the count.
+    /// Returns true if a dead letter beyond the count is from before the start, so that a newcomer must have overtaken
+    /// it.
     pub(super) fn was_overtaken(&self, message: &Message) -> bool {
         let is_old = time_of_death(message).is_none_or(|at| at <= self.start);
         !self.is_own_copy(message)

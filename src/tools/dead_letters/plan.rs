@@ -1,4 +1,7 @@
 //! Finds out what a redrive or a purge would do, before it does so.
+//!
+//! A plan scans the queue, and keeps the fingerprints of the matches. Its run is an ordinary one with those as a further
+//! filter, so it never takes a dead letter that the user has not confirmed.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -146,7 +149,7 @@ impl Plan {
         Ok(if summary.done == planned.done {
             planned
         } else {
-            // The run takes all that the plan has not selected for kept.
+            // The run counts all that the plan has not selected as kept, also the expired ones.
             let expired = planned.expired.min(summary.kept);
             let kept = summary.kept - expired;
             Summary { ended_early, kept, expired, left_behind: planned.left_behind, ..summary }

@@ -1,4 +1,11 @@
-//! Runs a redrive or a purge: a pass receives each dead letter, the filter judges it, and the action settles it.
+//! Runs a redrive or a purge.
+//!
+//! Usually, a [`Pass`] receives each dead letter from a source, the filter judges it, and a [`Mover`] settles it. If the
+//! broker can change single dead letters, a selective run works in place instead: it finds their storage keys with a
+//! scan, so that the others are not touched.
+//!
+//! On both paths, a copy is confirmed before its dead letter is deleted. So a crash can leave a duplicate, but loses
+//! nothing.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -23,15 +30,15 @@ use crate::tools::partial_failure::worse;
 const MAX_CONCURRENT: usize = 256;
 const MAX_CONCURRENT_BYTES: usize = 16 << 20;
 
-/// The number of dead letters that one request deletes.
+/// The number of dead letters that one request deletes in place.
 const DELETE_BATCH: usize = 1_000;
 
-/// The limits for the dead letters of a redrive, which are held until the scan has ended.
+/// The limits for a redrive in place, which keeps its messages in memory until the scan has ended.
 const MAX_COPIES: usize = 100;
 
 const MAX_COPY_BYTES: usize = 64 << 20;
 
-/// The places between which actions move dead letters.
+/// Carries out an action on the deliveries of `source`, which reads the dead-letter queue at `location`.
 struct Mover<'a> {
     letters: &'a DeadLetters,
     location: &'a Location,
@@ -77,7 +84,7 @@ impl DeadLetters {
             source.set_prefetch(Prefetch::default().with_ordered(action == Action::Redrive));
             let mover = Mover { letters: self, location, source };
             let (summary, result) = self.act_on_each(&mover, action, depth).await;
-            // Closing has less time for the letters that a copy must replace.
+            // Release first, because `close` allows less time for the dead letters that a copy must replace.
             let released = source.release().await;
             let closed = released.and(source.close().await);
             worse(result, closed).map_err(|error| action.bulk_change().explain(error, summary.done))?;
@@ -99,7 +106,8 @@ impl DeadLetters {
         }
     }
 
-    /// After an error, completes the actions that have started.
+    /// Passes through the queue, and starts the action for each selected dead letter. After an error, completes the
+    /// actions that have started.
     async fn act_on_each(&self, mover: &Mover<'_>, action: Action, depth: Depth) -> (Summary, Result<()>) {
         let (clock, selector) = (&*self.broker.clock(), self.selector(mover.location, Some(action)));
         let planned = self.filter.conditions.fingerprints.clone();
@@ -121,7 +129,8 @@ impl DeadLetters {
         };
         // The first copy goes alone, because those that wait for a connection can lose their order.
         let mut allowed = if action == Action::Redrive { 1 } else { MAX_CONCURRENT };
-        // So does one that takes another way than the last. It waits here until the earlier ones are done.
+        // So does one that takes another route than the last, because only copies on the same route keep their order. It
+        // waits here until the earlier ones are done.
         let (mut rerouted, mut had_own_key) = (None, false);
         loop {
             result = worse(result, pass.renew().await);
@@ -215,7 +224,8 @@ impl DeadLetters {
         })
     }
 
-    /// Returns `None` if the run needs a source. It has changed nothing then.
+    /// Purges or redrives dead letters by their storage keys. Returns `None` if the run needs a source. It has changed
+    /// nothing then.
     async fn run_in_place(&self, action: Action, location: &Location) -> Result<Option<Summary>> {
         let is_selective = match action {
             // A run that takes all leaves no order to keep, and needs no memory for keys.
@@ -256,7 +266,7 @@ impl DeadLetters {
         Ok(Some(Summary { ended_early: found.ended_early || summary.done < found.done, ..summary }))
     }
 
-    /// Returns false if another run has taken the dead letter.
+    /// Leases a dead letter in place, publishes its copy, and deletes it. Returns false if another run has taken it.
     async fn redrive_held(&self, message: Message, key: &StorageKey, location: &Location) -> Result<bool> {
         let view = self.broker.view(&location.queue, &location.options)?;
         let hold = |step| self.broker.call("redrive", move |backend| backend.tools().hold(view, step, key));
@@ -279,7 +289,8 @@ impl DeadLetters {
         Err(error)
     }
 
-    /// Returns the keys of the selected dead letters, and for a redrive also their messages.
+    /// Returns the storage keys of the selected dead letters, and for a redrive also their messages. Returns `None` if
+    /// one cannot be changed in place, or if they exceed the limits.
     async fn find_keys(&self, action: Action) -> Result<Option<(Summary, Vec<StorageKey>, Vec<Message>)>> {
         let (mut keys, mut copies, mut bytes, mut is_possible) = (Vec::new(), Vec::new(), 0, true);
         let keep = |message: Message, key| {

@@ -1,4 +1,8 @@
-//! The commands that only look at dead letters.
+//! The commands that only read dead letters: `list`, `scan` and `breakdown`. A plan and a run in place also find theirs
+//! here.
+//!
+//! They browse through the backend, and leave each dead letter in its queue. The count at the start keeps a scan from
+//! following new dead letters forever.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -111,6 +115,7 @@ impl DeadLetters {
         self.browse(location, total, action, visit).await
     }
 
+    /// Visits the selected dead letters, newest first if that is set. `counted` is `None` if the queue was not counted.
     async fn browse(
         &self,
         location: &Location,
@@ -138,6 +143,7 @@ impl DeadLetters {
         Ok(Summary { done, kept: all.kept + all.done - done, ..all })
     }
 
+    /// Visits the selected dead letters in the order in which the broker shows them.
     async fn browse_in_order(
         &self,
         location: &Location,
@@ -224,7 +230,8 @@ impl DeadLetters {
     }
 }
 
-/// A value for each of the newest dead letters. Their times have whole seconds, so their order in the scan breaks ties.
+/// Keeps a value for each of the `limit` newest dead letters of a scan, which can have any order. Their times have whole
+/// seconds, so their order in the scan breaks ties.
 pub(super) struct ByAge<T> {
     kept: BTreeMap<(Option<SystemTime>, u64), T>,
     seen: u64,

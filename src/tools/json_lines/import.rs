@@ -1,4 +1,7 @@
-//! Publishes the lines of a file for `windlass publish`.
+//! Publishes the lines of an input for `windlass publish`.
+//!
+//! [`Lines`] reads them in bounded memory, and refuses JSON that does not have one message on each line. [`Import`]
+//! publishes them while it reads, and gets the results in order, so that it can name the line at which to resume.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -148,6 +151,8 @@ impl Import {
         self.pass_through(input, |messages| messages.map(|(_, number)| (number, Ok(())))).await
     }
 
+    /// Reads the input, and passes each message with its line number to `publish`, which must return the results in
+    /// order.
     async fn pass_through<S: Stream<Item = (u64, Result<()>)> + Unpin>(
         &self,
         input: impl AsyncBufRead + Unpin,
@@ -246,6 +251,7 @@ impl Import {
         Ok(self.key.iter().fold(message, Message::with_key))
     }
 
+    /// Reports a bad line. Returns an error once there are too many in a row.
     fn report(&self, error: Error, number: u64, in_a_row: &mut u64) -> Result<()> {
         (self.on_bad_line)(&error.with_context("line", number.to_string()));
         *in_a_row += 1;
@@ -292,13 +298,15 @@ impl Line {
     }
 }
 
+/// Reads the lines that are not empty, with a look-ahead for the checks of the whole input.
 pub(super) struct Lines<R> {
     input: R,
     max_bytes: usize,
+    /// The number of the last line that was read, from 1.
     number: u64,
     /// The number of lines so far that are not empty.
     count: u64,
-    /// The lines that a check has looked at.
+    /// The lines that a check has read ahead, which `next` returns first.
     ahead: VecDeque<Line>,
 }
 

@@ -1,4 +1,11 @@
-//! A planned change of a live queue, and its run.
+//! Plans and runs the changes of a live queue: deleting selected messages, ending their delays, and emptying or deleting
+//! the queue.
+//!
+//! Planning only reads. It collects the storage key of each message, so that the run changes only what the user has
+//! confirmed. Where the broker can only purge a whole queue, the plan counts it with [`QueueContent`] instead. The
+//! deletion of a queue counts again before it runs, and refuses if messages may have arrived since.
+//!
+//! A wait queue is a RabbitMQ queue in which windlass keeps the delayed messages of another queue.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,6 +32,7 @@ use crate::tools::partial_failure::BulkChange;
 /// The number of messages that one request changes.
 const BATCH: usize = 1_000;
 
+/// The caveat for deleting messages from a queue that is ordered by key.
 const GAP: &str = "this queue is ordered by key: if you delete these messages, later messages with the same keys \
      will still be handled, even if they depend on the deleted ones";
 
@@ -57,11 +65,13 @@ pub struct Plan {
     on_progress: Box<dyn Fn(u64) + Send + Sync>,
 }
 
+/// The requests that a run sends.
 enum Work {
+    /// Changes the messages with these storage keys.
     Change(Change, Vec<StorageKey>),
     /// Empties these wait queues and the queue with a command of the broker.
     Purge(Vec<WaitQueue>),
-    /// Has the content that was confirmed, if any.
+    /// Deletes the queue. Has the count that the user has confirmed, if any.
     DeleteQueue(Option<Baseline>),
 }
 
@@ -373,6 +383,7 @@ impl WaitingMessages {
         })
     }
 
+    /// Plans a purge with the broker's own command. `takes_all` is true if that also deletes the messages in flight.
     async fn plan_at_once(self, takes_all: bool, caveat: &str) -> Result<Plan> {
         let content = QueueContent::of(&self).await?;
         let total = if takes_all { content.all() } else { content.purgeable() };
@@ -459,10 +470,11 @@ fn state(WaitingMessage { is_delayed, due_at, .. }: &WaitingMessage, now: System
     }
 }
 
-/// The facts that show whether a queue still has only the messages that were counted.
+/// The numbers that show whether a queue still has only the messages that were counted.
 #[derive(Clone, Copy)]
 struct Baseline {
     messages: u64,
+    /// The broker's counter of settlements, if it has an exact one.
     settled: Option<u64>,
 }
 
@@ -471,7 +483,7 @@ impl Baseline {
         Self { messages: content.current(), settled: content.settled() }
     }
 
-    /// Returns the reason to think that the queue has messages that it did not have at an earlier census.
+    /// Returns the reason to think that the queue has messages that it did not have at an earlier count.
     fn arrivals_since(self, earlier: Self) -> Option<String> {
         let (before, now) = (earlier.messages, self.messages);
         if now > before {
@@ -482,6 +494,7 @@ impl Baseline {
     }
 }
 
+/// The counts of a whole queue and its wait queues, for the plans that affect all of its messages.
 struct QueueContent {
     survey: Survey,
     wait_queues: Vec<WaitQueue>,
@@ -489,8 +502,11 @@ struct QueueContent {
     lacks_wait_queues: bool,
     /// The messages that RabbitMQ delays within the queue.
     delayed_in_place: u64,
+    /// True if RabbitMQ's management API has reported on the queue.
     has_report: bool,
+    /// True if a number that the broker does not report is unknown, and not a part of another one.
     has_partial_stats: bool,
+    /// True if the broker keeps delayed messages in wait queues.
     has_wait_queues: bool,
 }
 
@@ -546,6 +562,7 @@ impl QueueContent {
         if self.has_report { &self.wait_queues } else { &[] }
     }
 
+    /// Returns the number of all messages: ready, delayed and in flight.
     fn all(&self) -> Count {
         let survey = &self.survey;
         match self.has_partial_stats {

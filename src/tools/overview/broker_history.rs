@@ -1,7 +1,7 @@
 //! Reads the last minutes of a queue from RabbitMQ's own history, so that one count reaches a verdict. Does no I/O.
 //!
 //! A failure is a publish to a wait queue or the dead-letter queue, and then an ack. So only the acks beyond those
-//! publishes prove a success.
+//! publishes prove a success. A [`Step`] is the traffic between two of RabbitMQ's samples, and index 0 is the newest.
 
 #[cfg(test)]
 mod tests;
@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use crate::broker::backend::Step;
 
-/// The number of steps by which the two halves of a failure can be apart, because each channel reports on its own timer.
+/// The number of steps by which the publish and the ack of a failure can be apart, because each channel reports on its
+/// own timer.
 const SKEW: usize = 2;
 
 /// The number of steps that count as the latest activity.
@@ -63,7 +64,8 @@ fn sum(steps: &[Step], range: Range<usize>, number: fn(&Step) -> u64) -> u64 {
     steps.iter().take(range.end).skip(range.start).map(number).sum()
 }
 
-/// No counter has the rejections, or the acks of other protocols. But they make room for a delivery, or lower the backlog.
+/// Returns the time for which the backlog has been untouched. No counter has the rejections, or the acks of other
+/// protocols. But those make room for a delivery, or lower the backlog.
 fn quiet_for(steps: &[Step]) -> Duration {
     let is_quiet = |step: &Step| step.acked == 0 && step.delivered == 0 && step.backlog > 0;
     let is_still = |pair: &&[Step]| pair.iter().all(is_quiet) && pair[0].backlog >= pair[1].backlog;

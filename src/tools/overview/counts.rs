@@ -1,4 +1,4 @@
-//! The numbers of one queue.
+//! The numbers of one queue at one time, each with its accuracy. `overview.rs` fills them in.
 
 use std::time::Duration;
 
@@ -84,6 +84,7 @@ impl Counts {
         self.ready.value().unwrap_or(0)
     }
 
+    /// Returns the number of messages that are ready, in flight or delayed.
     pub(super) fn unfinished(&self) -> u64 {
         self.backlog().saturating_add(self.delayed.value().unwrap_or(0))
     }

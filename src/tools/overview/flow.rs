@@ -1,5 +1,8 @@
 //! Measures the traffic of a queue by the counters of its broker. Does no I/O.
 //!
+//! The tracker gives the [`Meter`] a reading at each count. Most brokers count settlements without saying which were acks, so
+//! [`Traffic`] subtracts the retries and the dead letters. This is where each broker gets the counters:
+//!
 //! | broker | settlements | retries among them |
 //! |---|---|---|
 //! | RabbitMQ over `amqp://` | `message_stats` | publishes to its wait queues, while a consumer marks the queue as failing |
@@ -46,10 +49,13 @@ pub struct Flow {
     pub dead_per_second: Option<f64>,
 }
 
+/// The broker's counters at one time, with the counts of the queue.
 struct Reading {
     at: Instant,
+    /// The counters as the broker has reported them.
     totals: Totals,
     sums: Sums,
+    /// The messages that were ready, in flight or delayed.
     unfinished: u64,
     delayed: u64,
     dead_letters: Option<u64>,
@@ -61,15 +67,15 @@ struct Sums {
     settled: u64,
     /// Counted by the broker, or else the number of readings that have found a new failure.
     retried: u64,
-    /// Those for which the broker has another sign than the length of their queue.
+    /// The dead letters of which the broker has direct evidence, other than the length of the dead-letter queue.
     dead_lettered: u64,
     /// Messages that have left without a consumer: trimmed, deleted, or dropped as duplicates.
     removed: u64,
 }
 
 impl Reading {
-    /// Returns the highest number of retries that this reading can have seen without their settlements, as before a commit
-    /// on Kafka. A later reading takes those for acks.
+    /// Returns the highest number of retries that this reading can have counted without their settlements, as before a
+    /// commit on Kafka. A later reading mistakes those settlements for acks.
     fn most_half_counted(&self, later: &Self) -> u64 {
         let has_one_record = self.totals.dead_lettered.is_some();
         if has_one_record { 0 } else { (self.unfinished - self.delayed).min(self.delayed.max(later.delayed)) }
@@ -90,7 +96,7 @@ impl Reading {
                 sums.retried += count.checked_sub(before)?;
             }
             (_, Retries::Last(age)) => {
-                // The broker has answered a moment before each reading.
+                // The broker measured a moment before each reading, so `SHORTEST` is a margin.
                 let elapsed = now - self.at;
                 let has_no_ack = next.quiet_for > Some(elapsed + SHORTEST);
                 let has_failed = age.is_some_and(|age| age < elapsed);
@@ -169,13 +175,15 @@ impl Traffic {
         self.retried + self.dead_lettered
     }
 
-    /// Leaves room for counters that are not read at the same moment.
+    /// Returns true if over 90% of the settlements were failures. The rest allows for counters that are not read at the
+    /// same moment.
     pub(super) fn is_mostly_failures(&self) -> bool {
         self.failures() > self.acked * 9
     }
 }
 
-/// The recent readings of the counters of one queue, oldest first. No counter falls among them.
+/// The recent readings of one queue, oldest first. No counter decreases from one to the next, because `record` starts
+/// over after a reset. The subtractions in [`Traffic::between`] rely on that.
 #[derive(Default)]
 pub(super) struct Meter(VecDeque<Reading>);
 
@@ -266,7 +274,8 @@ impl Meter {
         })
     }
 
-    /// Goes back until the failures span enough time and messages, and returns true if nearly nothing else has happened since.
+    /// Returns true if nearly all handler calls fail. Goes back until the failures span `FAILING_SPAN` and
+    /// `FAILING_MESSAGES`, and checks that nearly nothing else has happened since.
     pub(super) fn is_failing(&self) -> bool {
         let Some(last) = self.0.back() else { return false };
         let steps = self.0.iter().zip(self.0.iter().skip(1)).rev();

@@ -26,7 +26,8 @@ pub struct Trend {
 }
 
 impl Trend {
-    /// Fits a line through the samples, because single counts jump with each batch.
+    /// Fits a line through the samples by least squares, because single counts jump with each batch. Each sample has its
+    /// age, newest first.
     fn of(samples: &[(Duration, Counts)]) -> Option<Self> {
         let ((span, _), (_, latest)) =
             (samples.last().filter(|(span, _)| *span >= SHORTEST)?, samples.first()?);
@@ -36,6 +37,7 @@ impl Trend {
         let (time, backlog) = (mean(&|(x, _)| x), mean(&|(_, y)| y));
         let slope = mean(&|(x, y)| (x - time) * (y - backlog)) / mean(&|(x, _)| (x - time).powi(2));
         let noise = mean(&|(x, y)| (y - backlog - slope * (x - time)).powi(2)).sqrt();
+        // The change must be about a whole message, and twice the standard deviation around the line.
         let is_clear = slope.abs() * span.as_secs_f64() > (2.0 * noise).max(0.9) && latest.backlog() > 0;
         let per_second = if is_clear { slope } else { 0.0 };
         let gone_in = Duration::try_from_secs_f64(latest.backlog() as f64 / -per_second)
@@ -45,7 +47,7 @@ impl Trend {
     }
 }
 
-/// The history of each queue and group.
+/// The history and the tracker of each queue, by its name and its group.
 #[derive(Default)]
 pub(super) struct Histories(HashMap<(String, Option<String>), (History, Tracker)>);
 
@@ -80,6 +82,7 @@ impl Histories {
     }
 }
 
+/// Appends counts, and forgets those that are older than [`HISTORY`].
 pub(super) fn add(history: &mut History, counts: Option<Counts>, now: Instant) {
     history.drain(..history.partition_point(|(time, _)| after(*time, HISTORY) < now));
     history.push_back((now, counts));

@@ -1,4 +1,5 @@
-//! Turns the counts of queues into gauges.
+//! Turns the counts of queues into gauges, for Prometheus or the `metrics` facade. Users' alerts depend on their names
+//! and labels.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -9,12 +10,13 @@ use super::{Count, Counts, Overview, QueueStatus};
 use crate::broker::backend::Remark;
 use crate::precompiled::Precompiled;
 
-/// The scrapes within 5 s share one count. Each waits for half of the usual time limit of Prometheus.
+/// The scrapes within 5 s share one count. Each waits for half of Prometheus's default scrape timeout.
 const FRESHNESS: Freshness = Freshness { max_age: Duration::from_secs(5), timeout: Duration::from_secs(5) };
 
 /// The name and the description of a gauge.
 type Gauge = (&'static str, &'static str);
 
+/// Reads the value of a gauge. `None` leaves the gauge out.
 type Value = fn(&Counts) -> Option<f64>;
 
 const BROKER_UP: Gauge =
@@ -84,7 +86,7 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
 ///
 /// | name | value |
 /// |---|---|
-/// | `windlass_broker_up` | 1 if the broker has answered the last count |
+/// | `windlass_broker_up` | 1 if the broker has responded to the last count |
 /// | `windlass_queue_up` | 1 if the queue could be counted; otherwise, the log has the reason |
 /// | `windlass_queue_ready_messages` | [`Counts::ready`] |
 /// | `windlass_queue_delayed_messages` | [`Counts::delayed`] |
@@ -100,7 +102,7 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
 /// | `windlass_queue_accuracy` | 1, with the [`accuracy`](Count::accuracy) for each `state`: `ready`, `delayed`, `in_flight` and `dead` |
 ///
 /// Each has the label `system`, such as `redis`. Those of a queue also have `queue`, and `group` unless it is the default one.
-/// A number that is unknown is left out, and so are all counts while the broker does not answer. They are never 0 instead.
+/// A number that is unknown is left out, and so are all counts while the broker does not respond. They are never 0 instead.
 ///
 /// However often it is asked, this counts at most every 5 s, and keeps the broker busy for at most a fifth of the time.
 #[derive(Clone)]

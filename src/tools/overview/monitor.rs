@@ -1,4 +1,7 @@
-//! Counts the queues while a page or a scrape asks for them. All callers share one count, which bounds the load on the broker.
+//! Counts the queues while a dashboard page or a scrape asks for them.
+//!
+//! All callers share one count, which bounds the load on the broker. It runs as a task, so it goes on when a caller stops
+//! waiting. Nothing is counted while nobody asks.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,10 +21,11 @@ use crate::source::Health;
 /// The shortest pause between two counts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The shortest time after which the broker counts as silent.
+/// The shortest time without a result after which the broker counts as unresponsive. It is also the wait for the first
+/// count.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// The needs of a caller.
+/// How recent a caller needs the counts to be.
 #[derive(Clone, Copy)]
 pub(crate) struct Freshness {
     /// The time for which a count is fresh enough.
@@ -33,7 +37,9 @@ pub(crate) struct Freshness {
 pub(crate) struct Monitor {
     pub(super) overview: Overview,
     pub(crate) clock: Arc<dyn Clock>,
+    /// The shared state. [`Snapshot::begin`] runs under its lock, so only one count runs at a time.
     snapshot: watch::Sender<Snapshot>,
+    /// The task of the last count. Dropping the monitor aborts it.
     counting: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
@@ -45,13 +51,15 @@ pub(crate) struct Snapshot {
     failure: Option<Error>,
     /// The result of the last ping. Only a broker with a management API gets one, because either can fail alone.
     broker_responds: Option<bool>,
-    /// The end of the last successful count, and the time that it took.
+    /// The end of the last successful count.
     pub(crate) counted_at: Option<Instant>,
+    /// The time that it took, smoothed so that one slow count does not cause a long pause.
     took: Duration,
     /// The start of the count that runs.
     started_at: Option<Instant>,
     /// The end of the last count, and the shortest pause after it.
     ended: Option<(Instant, Duration)>,
+    /// The history of the sums of all queues.
     pub(crate) totals: History,
     histories: Histories,
 }
@@ -66,7 +74,9 @@ impl Monitor {
         }
     }
 
-    /// Starts a count if one is due, waits for it, and passes the board and the time to `read`.
+    /// Starts a count if one is due, waits for it, and passes the snapshot and the time to `read`.
+    ///
+    /// `read` runs under the lock of the snapshot, so it must not block.
     pub(crate) async fn read<T>(
         &self,
         freshness: Freshness,
@@ -105,6 +115,7 @@ impl Snapshot {
         is_due
     }
 
+    /// Records the result of a count, and logs the errors and remarks that are new.
     fn end(&mut self, queues: Result<Vec<QueueStatus>>, now: Instant) {
         let (took, known) =
             (self.started_at.take().map(|start| now - start).unwrap_or_default(), self.errors());
@@ -132,6 +143,7 @@ impl Snapshot {
             }
         }
         // A count that spans an outage says nothing about the load that counting causes. One that has timed out does.
+        // A pause of four times the count keeps the broker busy for at most a fifth of the time.
         let pause = match &self.failure {
             Some(error) if error.kind() != ErrorKind::Timeout => PAUSE,
             _ => took.min(self.took * 2 + PAUSE) * 4,
@@ -175,7 +187,7 @@ impl Snapshot {
         own.reduce(Counts::plus)
     }
 
-    /// Returns the time for which the running count has had no answer, if that is too long.
+    /// Returns the time for which the running count has had no reply, if that is too long.
     fn silence(&self, now: Instant) -> Option<Duration> {
         self.started_at.map(|start| now - start).filter(|silence| *silence >= SILENCE.max(self.took * 3))
     }
@@ -194,7 +206,7 @@ pub(crate) struct Fault {
 
 #[cfg(feature = "dashboard")]
 impl Snapshot {
-    /// Returns the sign that the broker itself is unreachable.
+    /// Returns a description of the outage, if the broker itself is unreachable.
     pub(crate) fn outage(&self, now: Instant) -> Option<String> {
         let is_unreachable = |error: &&Error| {
             matches!(

@@ -1,4 +1,7 @@
 //! Follows one queue from count to count, and reaches its verdict. Does no I/O.
+//!
+//! `record` updates how long each symptom has lasted, and `verdict` tests the symptoms in the order of their precedence.
+//! Users alert on verdicts, so one that the numbers do not prove stays `Unknown`.
 
 #[cfg(test)]
 mod tests;
@@ -13,6 +16,7 @@ use crate::broker::backend::{Count, Totals};
 /// The facts besides its counts on which the verdict about a queue depends.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Signs {
+    /// The broker's counters, if it has any.
     pub(super) totals: Option<Totals>,
     /// Only RabbitMQ keeps a history.
     pub(super) recent: Option<Recent>,
@@ -20,10 +24,12 @@ pub(super) struct Signs {
     pub(super) key_wait: Option<Duration>,
     /// The same, among the messages that wait behind a retry.
     pub(super) retry_wait: Option<Duration>,
+    /// True if no consumer is expected, as for a dead-letter queue or a stream.
     pub(super) is_storage: bool,
     /// True for a queue with a TTL, which may delay its messages, or have lost its consumers.
     pub(super) may_be_timer: bool,
     pub(super) is_paused: bool,
+    /// True for an outbox whose relay has failed to publish a message for over a minute.
     pub(super) has_unsent: bool,
     /// True if new dead letters can come from other queues.
     pub(super) shares_dead_letters: bool,
@@ -35,6 +41,7 @@ pub(super) struct Signs {
 /// A pause between two counts is a gap if it is this many times as long as the one before.
 const GAP: u32 = 5;
 
+/// The result of one count.
 #[derive(Clone, Copy)]
 struct Sample {
     at: Instant,
@@ -74,11 +81,13 @@ impl Growth {
         *lowest = count.min(*lowest);
     }
 
+    /// Returns true if the queue has grown for three periods in a row, and has not shrunk since.
     fn is_steady(&self) -> bool {
         self.rises >= 3 && self.current.map(|(_, lowest)| lowest) >= self.previous
     }
 }
 
+/// The memory of one queue between its counts. A new one can judge a single count, with fewer verdicts.
 #[derive(Default)]
 pub(super) struct Tracker {
     last: Option<Sample>,
@@ -93,9 +102,9 @@ pub(super) struct Tracker {
     has_moved: bool,
     /// The queue has had a backlog, and has shown no sign of a settlement.
     quiet: Streak,
-    /// Also, messages were ready, and none was in flight.
+    /// Like `quiet`, while messages were ready, and none was in flight.
     untouched: Streak,
-    /// Or messages were ready, and the counts have stayed the same.
+    /// Like `quiet`, while messages were ready, and the counts have stayed the same.
     unchanged: Streak,
     /// The same message has been the oldest one that waits for its key.
     key_held: Streak,
@@ -148,7 +157,8 @@ impl Tracker {
         let is_quiet = !self.has_moved
             && last.counts.backlog().min(counts.backlog()) > 0
             && last.signs.totals.is_some() == signs.totals.is_some();
-        // A new consumer gets its full time. One that keeps crashing gets it only once.
+        // Time without a consumer does not count against the next one. It does not reset the streaks either, so a consumer
+        // that keeps crashing is still reported.
         let attended = if last.counts.has_consumers == Some(false) { Duration::ZERO } else { elapsed };
         let is_same = counts.known_ready() == last.counts.known_ready()
             && counts.in_flight.value() == last.counts.in_flight.value();
@@ -206,12 +216,13 @@ impl Tracker {
         is_early || awaits_retries
     }
 
+    /// Returns the time for which a message has waited for its key, if that key is blocked.
     fn blocked_for(&self, sample @ Sample { counts, signs, .. }: &Sample) -> Option<Duration> {
         // If other messages wait as long, the key is not the reason.
         if counts.known_ready() == 0 || counts.oldest >= Some(WINDOW) {
             return None;
         }
-        // The line of a busy key is old, too. So without a retry at its head, only a watch can tell that it stands still.
+        // The backlog of a busy key is old, too. So without a retry at its head, only repeated counts show that it is blocked.
         let is_idle =
             counts.in_flight.value() == Some(0) && counts.delayed.value() > Some(0) && !self.has_moved;
         let held = signs.key_wait.filter(|wait| *wait >= WINDOW && (is_idle || self.key_held.0 >= WINDOW));
@@ -222,6 +233,7 @@ impl Tracker {
         signs.retry_wait.filter(|wait| *wait >= WINDOW && !self.is_new_retry)
     }
 
+    /// Returns a verdict if the queue has had a backlog for too long without progress.
     fn stall(&self, Sample { counts, signs, .. }: &Sample) -> Option<Verdict> {
         let stuck_after = signs.stuck_after.max(SHORTEST);
         let Some(totals) = signs.totals else {
@@ -245,6 +257,7 @@ impl Tracker {
         (quiet >= WINDOW).then_some(Verdict::NoAck(quiet))
     }
 
+    /// Returns the verdict about a queue that shows no problem.
     fn activity(&self, Sample { counts, signs, .. }: &Sample) -> Verdict {
         let Some(traffic) = self.meter.traffic() else { return Verdict::Unknown };
         let is_doubtful = signs.recent.map_or(traffic.is_doubtful, |recent| !recent.succeeds);

@@ -1,4 +1,5 @@
-//! The conclusions about a queue.
+//! The verdicts about a queue, with their names and texts. `tracker.rs` chooses one. The names are labels of a metric,
+//! and appear in JSON.
 
 use std::fmt;
 use std::time::Duration;

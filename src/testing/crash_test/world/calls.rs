@@ -1,7 +1,8 @@
-//! Follows the calls of handlers, and puts a gate behind each of their waits.
+//! Follows the calls of handlers, and puts a gate behind each of their waits. A gate stops the call until the scheduler
+//! opens it.
 //!
-//! The gate closes when the wait has ended. So at a crash, a request to a real database has had its effect, and the next one
-//! was not sent. A crash at the beginning of the wait would leave that to chance.
+//! The gate closes when the wait has ended. So at a crash, a request to a real database has had its effect, and the next
+//! one was not sent. A crash at the beginning of the wait would leave that to chance.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -72,6 +73,7 @@ pub(super) struct Gated<F> {
     call: Option<u64>,
     future: F,
     wake_reason: Arc<WakeReason>,
+    /// The gate at which the future waits, if any.
     waiter: Option<GateWaiter>,
 }
 
@@ -87,7 +89,7 @@ impl<F: Future + Unpin> Gated<F> {
         Self { world: Arc::clone(world), call, future, wake_reason, waiter }
     }
 
-    /// Returns `Ready` if the future has a reason to run, and no gate is in its way.
+    /// Returns `Ready` if the future has a reason to run, and no gate stops it.
     fn poll_turn(&mut self, context: &Context<'_>) -> Poll<()> {
         if self.waiter.is_none() && !self.wake_reason.has_gate_opened.load(Ordering::SeqCst) {
             if !self.wake_reason.has_wait_ended.load(Ordering::SeqCst) {
@@ -139,7 +141,7 @@ impl<F> Drop for Gated<F> {
     }
 }
 
-/// The waker of a watched future. It notes why the future was woken.
+/// The waker of a gated future. It notes why the future was woken.
 #[derive(Default)]
 struct WakeReason {
     task: AtomicWaker,

@@ -1,4 +1,7 @@
-//! The faults of the broker: duplicates, lost acks, late messages, and deliveries to a second instance.
+//! Connects the service to the memory broker, and injects the broker's faults: duplicates, lost acks, late messages,
+//! failed publishes, and deliveries to a second instance.
+//!
+//! Only the first instance fetches from the queue. The second one gets only the deliveries that a fault injects for it.
 
 use std::mem::take;
 use std::pin::pin;
@@ -59,7 +62,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Returns the further deliveries that wait for this source.
+    /// Returns the injected deliveries that wait for this source.
     fn injected<'a>(&self, state: &'a mut State) -> impl Iterator<Item = (&'a u64, &'a mut Delivery)> {
         let State { deliveries, trace, .. } = state;
         deliveries.iter_mut().filter(|(_, delivery)| {
@@ -79,7 +82,8 @@ impl Connection {
         injected.collect()
     }
 
-    /// Keeps the messages that are on time, and returns the actions that delay the others.
+    /// Applies the faults of a fetch. Keeps the messages that are on time in `fetched`, and returns the actions that
+    /// delay the others.
     fn admit(&self, fetched: &mut Vec<(Message, u64)>) -> Vec<(u64, Action)> {
         let state = &mut *self.world.lock();
         let mut late = Vec::new();
@@ -149,6 +153,7 @@ impl Connection {
         }
     }
 
+    /// Updates the trace and the deliveries after a settlement. `fault` describes the fault that has changed it.
     fn record(&self, token: u64, action: &Action, fault: Option<String>, result: &Result<()>) {
         let mut state = self.world.lock();
         if result.is_ok() {

@@ -1,4 +1,8 @@
-//! The places at which the service stands still until the scheduler lets it continue, or crashes it.
+//! The gates at which the service stops until the scheduler lets it continue, and the faults that happen there.
+//!
+//! A future closes a gate by creating a [`GateWaiter`]. When all tasks wait, the scheduler calls [`open`] for one gate.
+//! That injects the fault which the plan has for its site, or else wakes the future. After a crash, no gate of the old
+//! instances opens.
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
@@ -45,7 +49,8 @@ pub(super) struct Gate {
     waker: Waker,
 }
 
-/// The place of a future at a gate. Dropping it removes the gate.
+/// A future's handle to its gate, which is open once it is no longer in `State::gates`. Dropping the handle removes the
+/// gate.
 pub(super) struct GateWaiter {
     world: Arc<World>,
     instance: InstanceId,
@@ -124,7 +129,7 @@ fn next_site(world: &World, state: &mut State, call: Option<u64>, kind: &GateKin
 }
 
 impl State {
-    /// Returns the places of the gates that may open, oldest first.
+    /// Returns the indexes of the gates that may open, oldest first.
     pub(super) fn free_gates(&self) -> Vec<usize> {
         let is_held = |gate: &Gate| self.holds.iter().any(|hold| Some(hold.call) == gate.call);
         // A broker keeps the order of the publishes that one caller has started together.
@@ -203,6 +208,7 @@ impl AtGate<'_> {
             && self.take_message_back(&mut state, "The lease expires")
     }
 
+    /// Delivers the message again, cancels the call, and lets the longest delay pass.
     fn cut_off(&self) -> bool {
         let mut state = self.world.lock();
         if !state.take_fault(Fault::CutOff(self.site)) {
@@ -241,10 +247,12 @@ impl AtGate<'_> {
         true
     }
 
+    /// Lets the second instance handle another message while this call waits.
     fn interrupt(&self) -> bool {
         self.pass_another_message(Fault::Meanwhile, "waits")
     }
 
+    /// Like [`interrupt`](Self::interrupt), after the longest delay.
     fn overtake(&self) -> bool {
         let wait = format!("stalls for {:?}", self.world.options.longest_delay);
         if !self.pass_another_message(Fault::Overtaken, &wait) {
@@ -284,6 +292,7 @@ impl AtGate<'_> {
         true
     }
 
+    /// Lets the longest delay pass while the call stays at its gate. Other calls then react first.
     fn skip_longest_delay(&self) {
         let mut state = self.world.lock();
         state.gates[self.index].opens_last = true;

@@ -1,4 +1,7 @@
 //! Drives one run. Whenever all tasks wait, it opens a gate, moves the clock, or waits for real I/O.
+//!
+//! There are two clocks. That of the broker is controlled, and jumps over delays. The real one bounds the waits for I/O
+//! and the whole run.
 
 use std::any::Any;
 use std::fmt::Write as _;
@@ -27,7 +30,7 @@ const QUIET: Duration = Duration::from_secs(5);
 /// The real time for which one instance waits for I/O before the other one does.
 const IO_SLICE: Duration = Duration::from_millis(1);
 
-/// The real time without any step after which the clock jumps, so that the time limits of a hanging call end.
+/// The real time without any step after which the clock jumps, so that the timeouts of a hanging call end.
 const HANG: Duration = Duration::from_secs(1);
 
 /// The largest jump of the clock.
@@ -39,12 +42,16 @@ const MAX_JUMPS_IN_HOLD: u32 = 50;
 /// The real time after which the other instance gets its turn, although tasks still run.
 const LONGEST_TURN: Duration = Duration::from_millis(200);
 
+/// The thing to do when all tasks wait.
 enum Step {
+    /// Opens the gate with this index.
     Open(usize),
+    /// Moves the clock of the broker ahead.
     Jump,
     WaitForIo,
     /// Waits for I/O while nothing else can happen, and lets the clock follow the real time.
     Stall,
+    /// Lets the held calls continue, because the second instance makes no progress without them.
     EndHolds,
     /// All queues are empty, and no call runs.
     Finish,
@@ -205,7 +212,7 @@ impl Scheduler {
     /// Moves the clock to its next deadline, or further if no message has moved for long.
     ///
     /// Consumers have periodic timers, so a delay of a day would take many thousands of steps. Such timers and delays may
-    /// end late. The sleep of a call may not, because the call could then exceed its time limit.
+    /// end late. The sleep of a call may not, because the call could then exceed its timeout.
     fn jump(&mut self) {
         let (clock, state) = (&self.world.clock, self.world.lock());
         let now = clock.now();
@@ -298,7 +305,10 @@ fn explain_start(instance: InstanceId, error: &str) -> String {
     }
 }
 
-/// The tasks of an instance run only during [`run_until_idle`](Self::run_until_idle) and [`wait`](Self::wait).
+/// One process of the service. It has its own runtime, because only the end of a runtime stops every task that a handler
+/// spawns.
+///
+/// Its tasks run only during [`run_until_idle`](Self::run_until_idle) and [`wait`](Self::wait).
 struct Instance {
     id: InstanceId,
     runtime: Runtime,
@@ -345,7 +355,7 @@ impl Instance {
     fn run_until_idle(&mut self) {
         let idle = Arc::clone(&self.idle);
         self.run(LONGEST_TURN, async move {
-            // The runtime looks at its sockets and timers after a yield.
+            // The runtime polls its sockets and timers after a yield.
             yield_now().await;
             idle.is_idle.store(false, Ordering::SeqCst);
             poll_fn(|context| {
@@ -389,7 +399,9 @@ impl Instance {
 struct Local {
     world: Arc<World>,
     starting: Option<Gated<Starting>>,
+    /// The result of the start function, which keeps the service alive.
     started: Option<Result<Box<dyn Any>, String>>,
+    /// The check of `CrashTest::until` that runs, and the result of the last one.
     condition: Option<Condition>,
     verdict: Option<Result<bool, String>>,
 }

@@ -1,3 +1,5 @@
+//! Tests how a pass recognizes newcomers in a queue that is sorted by priority.
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,7 +23,7 @@ fn sorted_pass<'a>(broker: &Broker, source: &'a dyn MessageSource, count: u64) -
     Pass::new(source, &SystemClock, depth, facts, None)
 }
 
-/// It has no time, so it may be a newcomer.
+/// Returns a dead letter without a time, which may therefore be a newcomer.
 fn letter(id: &str, priority: Option<u8>, bytes: usize) -> Delivery {
     let properties = Properties { priority, ..Properties::default() };
     let message = Message::new(vec![0_u8; bytes]).with_id(id).with_metadata(properties);
@@ -93,6 +95,7 @@ fn at(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
+/// Returns a message that was dead-lettered at this Unix time.
 fn dead_at(cause: &'static str, seconds: u64, priority: Option<u8>) -> Message {
     let message = Message::new("").with_metadata(Properties { priority, ..Properties::default() });
     DeadLetter::new(Cause::new(cause), 1, "orders", at(seconds)).write_to(&message)
