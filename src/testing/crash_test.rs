@@ -138,28 +138,19 @@
 //! - A failed publish or a timeout causes a retry. So they spare a service that retries even without a fault, and a queue with
 //!   [`keep_order`](CrashTest::keep_order).
 
-mod broker;
-mod calls;
-mod candidates;
-mod clock;
+// `search` chooses a `plan` of faults for each run, `run` sets it up and checks it, and `world` drives the service and
+// injects the faults. The `trace` records what has happened.
 mod faulty;
-mod gates;
-mod instance;
-mod meetings;
-mod options;
 mod panics;
 mod plan;
-mod queues;
 mod random;
-mod report;
-mod restarts;
 mod run;
-mod scheduler;
 mod search;
 mod trace;
 mod world;
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -167,15 +158,11 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
-pub use queues::Queues;
-pub use report::{FailedRun, Report};
+pub use run::Queues;
+pub use search::{FailedRun, Report};
 
-use self::gates::Stop;
-use self::instance::{Condition, Starting};
-use self::options::Options;
 use self::panics::catch_quietly;
 use self::run::Assertion;
-use self::scheduler::Service;
 use crate::broker::Broker;
 use crate::error::{BoxError, Chain};
 use crate::message::Message;
@@ -206,7 +193,7 @@ const REPLAY_VARIABLE: &str = "WINDLASS_CRASH_REPLAY";
 /// }
 /// ```
 pub async fn point(label: &str) {
-    gates::pass(|| Stop::Point(label.to_owned())).await;
+    world::wait_at_point(label).await;
 }
 
 /// The value that an assertion returns: `()`, or a `Result` whose error fails the run.
@@ -392,7 +379,7 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
     ) -> Result<Report, FailedRun> {
         let Self { setup, start, until, options } = self;
         let (setup, start, until, assertion) = (&setup, &start, &until, &assertion);
-        let subject = move || {
+        let fixture = move || {
             async move {
                 let state = setup().await;
                 let until = until.clone().map(|until| {
@@ -408,7 +395,7 @@ impl<S: Clone + Send + 'static> CrashTest<S> {
             }
             .boxed_local()
         };
-        search::search(&subject, options, until.is_some()).boxed_local().await
+        search::search(&fixture, options, until.is_some()).boxed_local().await
     }
 }
 
@@ -417,3 +404,50 @@ impl<S> fmt::Debug for CrashTest<S> {
         f.debug_struct("CrashTest").field("options", &self.options).finish_non_exhaustive()
     }
 }
+
+/// The settings of a crash test. The methods of [`CrashTest`] describe them.
+#[derive(Debug)]
+struct Options {
+    /// The messages of the test, each with its queue.
+    messages: Vec<(String, Message)>,
+    queues: Vec<String>,
+    /// The keyed queues, with their limits.
+    keyed: Vec<(String, u32)>,
+    /// The queues whose messages keep their order.
+    serial: BTreeSet<String>,
+    seeds: u64,
+    replay: Option<String>,
+    timeout: Duration,
+    longest_delay: Duration,
+    allows_dead_letters: bool,
+    has_second_instance: bool,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            messages: Vec::new(),
+            queues: Vec::new(),
+            keyed: Vec::new(),
+            serial: BTreeSet::new(),
+            seeds: 100,
+            replay: None,
+            timeout: Duration::from_secs(10),
+            longest_delay: Duration::from_secs(30 * 60),
+            allows_dead_letters: false,
+            has_second_instance: true,
+        }
+    }
+}
+
+/// The user's functions, with the state of this run.
+struct Service {
+    start: Box<dyn Fn(Broker) -> Starting + Send>,
+    until: Option<Box<dyn Fn() -> Condition + Send>>,
+}
+
+/// The future of the start function. Its value keeps the service alive.
+type Starting = LocalBoxFuture<'static, Result<Box<dyn Any>, String>>;
+
+/// The future of the condition of `until`.
+type Condition = LocalBoxFuture<'static, Result<bool, String>>;

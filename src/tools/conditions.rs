@@ -1,34 +1,31 @@
-//! The conditions that select both dead letters and waiting messages. Does no I/O.
+//! The filter conditions that dead letters and waiting messages share. Does no I/O.
+//!
+//! They decide what a purge or a deletion takes, so a condition that is empty selects nothing, and never everything. This
+//! file also describes a selection for its confirmation, refuses a change that selects all by accident, and identifies a
+//! message by its `fingerprint`.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::wording;
+use super::error_patterns;
 use crate::codec::charset::readable_body;
 use crate::codec::compression::MAX_BYTES;
+use crate::error::text::shorten;
+use crate::error::{Error, ErrorKind, Result};
 use crate::handler::routes::cut_kind;
 use crate::message::{HeaderValue, Message};
 use crate::source::DeadLetter;
 
-/// A message must meet each condition that is set, with any of its values. An empty text is in no message.
-#[derive(Clone, Default, PartialEq)]
-pub(super) struct Conditions {
-    /// An empty set selects nothing.
-    pub(super) ids: Option<BTreeSet<String>>,
-    pub(super) kinds: Vec<String>,
-    pub(super) keys: Vec<String>,
-    pub(super) errors: Vec<String>,
-    /// Each name is a separate condition.
-    pub(super) headers: Vec<(String, Option<String>)>,
-    pub(super) texts: Vec<String>,
-    pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
-    /// True if the program has passed an empty list for a condition.
-    pub(super) has_empty_list: bool,
-}
+/// The number of messages that a confirmation names.
+const NAMED: usize = 10;
+
+/// The length at which an id, a key or the value of a filter is cut.
+const MAX_CHARACTERS: usize = 100;
 
 /// The type argument of a selection after a filter for one value, such as `id` or `cause`.
 ///
@@ -46,11 +43,31 @@ pub(super) struct Conditions {
 #[derive(Debug)]
 pub struct Narrowed<F>(PhantomData<F>);
 
+/// A message must meet each condition that is set, with any of its values. An empty text is in no message.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Conditions {
+    /// An empty set selects nothing.
+    pub(super) ids: Option<BTreeSet<String>>,
+    pub(super) kinds: Vec<String>,
+    pub(super) keys: Vec<String>,
+    /// Texts to find in the last error, in which `#` stands for a word with a digit.
+    pub(super) errors: Vec<String>,
+    /// The name of each header, and its value, or `None` for any value. Each name is a separate condition.
+    pub(super) headers: Vec<(String, Option<String>)>,
+    /// Texts to find in the body.
+    pub(super) texts: Vec<String>,
+    /// The [`fingerprint`]s of the messages that a plan has found, or of the one that a dashboard page shows.
+    pub(super) fingerprints: Option<Arc<HashSet<u64>>>,
+    /// True if the program has passed an empty list for a condition. No message matches then.
+    pub(super) has_empty_list: bool,
+}
+
 impl Conditions {
     pub(super) fn add_ids(&mut self, ids: impl IntoIterator<Item: Into<String>>) {
         self.ids.get_or_insert_default().extend(ids.into_iter().map(Into::into));
     }
 
+    /// `letter` is the message's dead-letter record, if it has one, and `error` its last error.
     pub(super) fn matches(
         &self,
         message: &Message,
@@ -61,7 +78,7 @@ impl Conditions {
             && self.ids.as_ref().is_none_or(|ids| ids.contains(message.id()))
             && any_or_none(&self.kinds, |kind| kind_of(message, letter) == Some(cut_kind(kind)))
             && any_or_none(&self.keys, |key| has_key(message, key))
-            && any_or_none(&self.errors, |text| !text.is_empty() && error.is_some_and(|error| wording::contains(error, text)))
+            && any_or_none(&self.errors, |text| !text.is_empty() && error.is_some_and(|error| error_patterns::contains(error, text)))
             && self.matches_headers(message)
             && self.fingerprints.as_ref().is_none_or(|known| known.contains(&fingerprint(message)))
             // The body comes last, because it may have to be decompressed.
@@ -75,8 +92,33 @@ impl Conditions {
             values.any(|(_, value)| value.is_none() || value.as_deref() == scalar_text(found).as_deref())
         })
     }
+
+    /// Returns a phrase for each condition, for a confirmation.
+    pub(super) fn describe(&self) -> impl Iterator<Item = String> {
+        let Self { ids, kinds, keys, errors, headers, texts, fingerprints: _, has_empty_list } = self;
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for (name, value) in headers {
+            let header = value.as_ref().map_or_else(|| name.clone(), |value| format!("{name}={value}"));
+            by_name.entry(name).or_default().push(header);
+        }
+        let others = [
+            any_of("id", ids.iter().flatten()),
+            any_of("kind", kinds),
+            any_of("key", keys),
+            any_of("error contains", errors),
+            any_of("body contains", texts),
+            has_empty_list.then(|| "an empty list".to_owned()),
+        ];
+        others.into_iter().chain(by_name.into_values().map(|values| any_of("header", values))).flatten()
+    }
+
+    /// Returns true if any condition is set.
+    pub(super) fn narrows(&self) -> bool {
+        *self != Self::default()
+    }
 }
 
+/// Returns true if any value matches, or if there is none, because the condition is not set.
 pub(super) fn any_or_none<T>(values: &[T], matches: impl Fn(&T) -> bool) -> bool {
     values.is_empty() || values.iter().any(matches)
 }
@@ -119,7 +161,7 @@ pub(super) fn time_of_death(message: &Message) -> Option<SystemTime> {
     stored_time(&DeadLetter::of(message)?).filter(|at| *at > SystemTime::UNIX_EPOCH)
 }
 
-/// Two causes get their time only when the message is read.
+/// Returns `None` for the two causes whose time is not stored, but set each time the message is read.
 fn stored_time(letter: &DeadLetter) -> Option<SystemTime> {
     match letter.cause.code() {
         "invalid_properties" | "unreadable" => None,
@@ -150,4 +192,46 @@ pub(super) fn fingerprint(message: &Message) -> u64 {
         }
     }
     hasher.finish()
+}
+
+/// The messages of a plan, in the words of its confirmation.
+#[derive(Clone, Default)]
+pub struct Scope {
+    /// Each condition, such as `kind "spam" or "ad"`.
+    pub filters: Vec<String>,
+    /// The first messages, such as `id "order-7", key "acme", due in 2h`.
+    pub first: Vec<String>,
+}
+
+impl Scope {
+    /// Names a message, unless there are enough. `state` distinguishes it from others with the same id.
+    pub(super) fn note(&mut self, message: &Message, state: impl FnOnce() -> Option<String>) {
+        if self.first.len() < NAMED {
+            let facts = [any_of("id", [message.id()]), any_of("key", message.key()), state()];
+            self.first.push(Vec::from_iter(facts.into_iter().flatten()).join(", "));
+        }
+    }
+}
+
+/// Leaves out the filters, which can quote private data.
+impl fmt::Debug for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scope").finish_non_exhaustive()
+    }
+}
+
+/// Describes a condition that any of its values meets. Returns `None` without a value.
+pub(super) fn any_of(label: &str, values: impl IntoIterator<Item: AsRef<str>>) -> Option<String> {
+    let quote = |value: &str| format!("\"{}\"", shorten(value, MAX_CHARACTERS));
+    let values = Vec::from_iter(values.into_iter().map(|value| quote(value.as_ref())));
+    (!values.is_empty()).then(|| format!("{label} {}", values.join(" or ")))
+}
+
+/// Returns `Invalid` unless the program has said which messages it means.
+pub(super) fn require_choice(has_chosen: bool, operation: &'static str, queue: &str) -> Result<()> {
+    if has_chosen {
+        return Ok(());
+    }
+    let text = "no filter is set, so nothing was changed; add one, such as `ids`, or call `all` to select every message";
+    Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("queue", queue))
 }

@@ -39,51 +39,56 @@
 //! unless you set [`public_metrics`](Dashboard::public_metrics).
 
 mod access;
-mod actions;
-mod advice;
-mod chart;
-mod draft;
 mod editor;
+mod groups;
 mod jobs;
 mod letters;
 mod marks;
 mod message;
-mod page;
-mod paging;
 mod queues;
-mod records;
 mod selection;
 mod text;
 mod waiting;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use askama::Template;
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{OriginalUri, State};
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
+use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use self::access::Access;
 use self::jobs::{Jobs, Task};
-use self::records::Records;
-use super::overview::monitor::Monitor;
-use super::overview::{Overview, QueueMetrics};
+use self::message::Records;
+use self::selection::{List, Selection};
+use super::dead_letters::DeadLetters;
+use super::overview::monitor::{Fault, Freshness, Monitor, Snapshot};
+use super::overview::{Overview, QueueMetrics, QueueStatus};
+use crate::broker::backend::{Emptying, RetryPlace};
 use crate::clock::within;
 #[cfg(feature = "confluent-avro")]
 use crate::codec::RecordViewer;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Chain, Error, ErrorKind, Result};
+use crate::message::Message;
 use crate::precompiled::Precompiled;
 
 /// The length of the shortest token.
 const MIN_TOKEN: usize = 16;
 
 /// The time for which the end of a dashboard waits for its requests and its runs.
-const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A page starts a count whenever the monitor allows one, and waits only a moment for it.
+const FRESHNESS: Freshness = Freshness { max_age: Duration::ZERO, timeout: Duration::from_millis(500) };
 
 /// The settings of a dashboard.
 #[derive(Clone)]
@@ -94,15 +99,6 @@ pub struct Dashboard {
     has_public_metrics: bool,
     is_read_only: bool,
     records: Records,
-}
-
-/// The state that all requests share.
-struct App {
-    overview: Overview,
-    is_read_only: bool,
-    records: Records,
-    monitor: Arc<Monitor>,
-    jobs: Jobs,
 }
 
 impl Dashboard {
@@ -188,7 +184,10 @@ impl Dashboard {
                 () = stop.cancelled() => {}
             }
             let stopped = async { tokio::join!(app.jobs.stop(), serving).1 };
-            within(&*app.overview.broker.clock(), STOP_LIMIT, stopped).await.unwrap_or(Ok(())).map_err(failed)
+            within(&*app.overview.broker.clock(), STOP_TIMEOUT, stopped)
+                .await
+                .unwrap_or(Ok(()))
+                .map_err(failed)
         })
     }
 
@@ -229,8 +228,8 @@ impl Dashboard {
         let metrics = if has_public_metrics { get(metrics) } else { get(metrics).route_layer(guard.clone()) };
         // All pages are side by side, so that relative links work behind any prefix.
         let router = Router::new()
-            .route("/style.css", get(page::style))
-            .route("/script.js", get(page::script))
+            .route("/style.css", get(style))
+            .route("/script.js", get(script))
             .route("/overview", get(queues::overview))
             .route("/overview-live", get(queues::overview_live))
             .route("/queue", get(letters::queue))
@@ -240,30 +239,22 @@ impl Dashboard {
             .route("/message", get(waiting::one))
             .route("/edit", get(editor::form))
             .route("/plan-edit", post(editor::plan))
-            .route("/plan-redrive", actions::plan(Task::Redrive))
-            .route("/plan-purge", actions::plan(Task::Purge))
-            .route("/plan-run-now", actions::plan(Task::RunNow))
-            .route("/plan-delete", actions::plan(Task::Delete))
-            .route("/plan-empty", actions::plan(Task::Empty))
-            .route("/plan-delete-queue", actions::plan(Task::DeleteQueue))
-            .route("/job", get(actions::job))
-            .route("/job-live", get(actions::job_live))
-            .route("/run", post(actions::run))
-            .route("/stop", post(actions::stop))
+            .route("/plan-redrive", jobs::plan(Task::Redrive))
+            .route("/plan-purge", jobs::plan(Task::Purge))
+            .route("/plan-run-now", jobs::plan(Task::RunNow))
+            .route("/plan-delete", jobs::plan(Task::Delete))
+            .route("/plan-empty", jobs::plan(Task::Empty))
+            .route("/plan-delete-queue", jobs::plan(Task::DeleteQueue))
+            .route("/job", get(jobs::job))
+            .route("/job-live", get(jobs::job_live))
+            .route("/run", post(jobs::run))
+            .route("/stop", post(jobs::stop))
             .route_layer(guard)
             // The guard does not cover the routes after it.
             .route("/metrics", metrics)
-            .route("/", get(page::start));
+            .route("/", get(start));
         Ok((router.with_state(Arc::clone(&app)), app))
     }
-}
-
-async fn metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
-    ([(CONTENT_TYPE, QueueMetrics::CONTENT_TYPE)], QueueMetrics(Arc::clone(&app.monitor)).render().await)
-}
-
-fn invalid(text: String) -> Error {
-    Error::new(ErrorKind::Invalid, "serve dashboard").with_message(text)
 }
 
 impl fmt::Debug for Dashboard {
@@ -273,4 +264,182 @@ impl fmt::Debug for Dashboard {
             .field("is_read_only", &self.is_read_only)
             .finish_non_exhaustive()
     }
+}
+
+fn invalid(text: String) -> Error {
+    Error::new(ErrorKind::Invalid, "serve dashboard").with_message(text)
+}
+
+/// The state that all requests share. Each page is a child module, with an askama template in `dashboard/templates` that
+/// names the fields of its struct.
+struct App {
+    overview: Overview,
+    is_read_only: bool,
+    records: Records,
+    monitor: Arc<Monitor>,
+    jobs: Jobs,
+}
+
+impl App {
+    fn frame(&self) -> Frame {
+        let (broker, facts) = (&self.overview.broker, self.overview.broker.live_facts());
+        Frame {
+            system: broker.system(),
+            location: broker.location().map(Into::into),
+            lists: match facts.no_listing {
+                Some(_) => &[],
+                None if facts.lists_in_flight => &[List::Ready, List::Delayed, List::InFlight],
+                None => &[List::Ready, List::Delayed],
+            },
+            can_run_all: facts.retries == RetryPlace::WaitQueues && broker.has_catalog(),
+            has_retries_in_flight: facts.retries == RetryPlace::InFlight,
+            is_read_only: self.is_read_only,
+            can_change: facts.no_changes.is_none(),
+            can_empty: !matches!(facts.emptying, Emptying::Never(_)),
+        }
+    }
+
+    /// Passes the latest counts and the time to `read`, after a short wait for new ones.
+    async fn snapshot<T>(&self, read: impl FnOnce(&Snapshot, Instant) -> T) -> T {
+        self.monitor.read(FRESHNESS, read).await
+    }
+
+    /// Like [`snapshot`](Self::snapshot), for a page that has waited for its count already.
+    async fn last_snapshot<T>(&self, read: impl FnOnce(&Snapshot, Instant) -> T) -> T {
+        self.monitor.read(Freshness { timeout: Duration::ZERO, ..FRESHNESS }, read).await
+    }
+
+    /// Returns the status of the selected queue. No other queues than those of the overview may be read.
+    async fn status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        if let Some(mistake) = selection.mistake() {
+            return Err(self.problem(StatusCode::BAD_REQUEST, "The selection is invalid", mistake));
+        }
+        let find = |snapshot: &Snapshot, now| {
+            snapshot.find(&selection.name, selection.group()).cloned().ok_or(snapshot.fault(now))
+        };
+        self.snapshot(find).await.map_err(|fault| match fault {
+            Some(Fault { title, text }) => self.problem(StatusCode::BAD_GATEWAY, title, text),
+            None => self.problem(
+                StatusCode::NOT_FOUND,
+                "No such queue",
+                format!("This dashboard has no queue {:?}.", selection.name),
+            ),
+        })
+    }
+
+    /// Like [`status`](Self::status), for a queue on which no job may be running.
+    async fn idle_status(&self, selection: &Selection) -> Result<QueueStatus, Failure> {
+        let status = self.status(selection).await?;
+        if self.jobs.running_on(&status).is_some() {
+            let text =
+                "An action is running on this queue or its dead letters. Try again when it has finished.";
+            return Err(self.problem(StatusCode::CONFLICT, "Another action is in progress", text));
+        }
+        Ok(status)
+    }
+
+    /// Returns the page for an error of the broker.
+    fn failure(&self, error: &Error) -> Failure {
+        let status = match error.kind() {
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::BAD_GATEWAY,
+        };
+        self.problem(status, "The request failed", Chain(error).to_string())
+    }
+
+    fn problem(&self, status: StatusCode, title: &'static str, text: impl Into<String>) -> Failure {
+        Failure { frame: self.frame(), status, title, text: text.into() }
+    }
+
+    /// Returns the first selected dead letter.
+    async fn dead_letter(&self, selection: &Selection) -> Result<Message, Failure> {
+        let read = |letters: DeadLetters| async move {
+            let mut first = None;
+            let keep = |message| {
+                first = Some(message);
+                ControlFlow::Break(())
+            };
+            letters.scan(keep).await.map(|_| first)
+        };
+        let message = self.read_letters(&self.idle_status(selection).await?, selection, read).await;
+        message.map_err(|error| self.failure(&error))?.ok_or_else(|| {
+            let text = "It was redriven or deleted, or another consumer is holding it.";
+            self.problem(StatusCode::NOT_FOUND, "No such dead letter", text)
+        })
+    }
+
+    /// Runs `read` on the selected dead letters, while nothing else uses them. It stops when the request ends.
+    async fn read_letters<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        status: &QueueStatus,
+        selection: &Selection,
+        read: impl FnOnce(DeadLetters) -> F,
+    ) -> Result<T> {
+        let stop: CancellationToken = self.jobs.stop_signal();
+        let work = read(selection.letters(&self.overview).until(stop.clone().cancelled_owned()));
+        self.jobs.run_exclusive(status, stop, work).await
+    }
+}
+
+/// The content of the bar at the top of a page, and the buttons that a page may have.
+struct Frame {
+    system: &'static str,
+    location: Option<Box<str>>,
+    /// The lists of messages that the broker can show.
+    lists: &'static [List],
+    is_read_only: bool,
+    can_change: bool,
+    can_empty: bool,
+    /// True if delayed messages can only run all at once.
+    can_run_all: bool,
+    /// True if the messages in flight include those that wait for a retry.
+    has_retries_in_flight: bool,
+}
+
+/// A page in place of the requested one.
+#[derive(Template)]
+#[template(path = "failure.html")]
+struct Failure {
+    frame: Frame,
+    status: StatusCode,
+    title: &'static str,
+    text: String,
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        (self.status, render(&self)).into_response()
+    }
+}
+
+/// The result of a request.
+type Page = Result<Response, Failure>;
+
+fn render(template: &impl Template) -> Response {
+    match template.render() {
+        Ok(html) => Html(html).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
+async fn metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
+    ([(CONTENT_TYPE, QueueMetrics::CONTENT_TYPE)], QueueMetrics(Arc::clone(&app.monitor)).render().await)
+}
+
+/// Leads to the first page, with the token in the query. The path of a nested router does not end with a slash.
+async fn start(OriginalUri(uri): OriginalUri) -> Redirect {
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    Redirect::to(&match uri.path().rsplit('/').next().unwrap_or_default() {
+        "" => format!("overview{query}"),
+        last => format!("./{last}/overview{query}"),
+    })
+}
+
+async fn style() -> impl IntoResponse {
+    ([(CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("dashboard/style.css"))
+}
+
+async fn script() -> impl IntoResponse {
+    ([(CONTENT_TYPE, "text/javascript; charset=utf-8")], include_str!("dashboard/script.js"))
 }

@@ -38,7 +38,7 @@
 //! A [scan](DeadLetters::scan) does not follow the dead letters that arrive while it runs, but it can include those that
 //! overtake older ones by their priority. If another run holds some, it [ends early](Summary::ended_early).
 //!
-//! On RabbitMQ and SQS, looking can change the order of dead letters. So two commands with a
+//! On RabbitMQ and SQS, browsing can change the order of dead letters. So two commands with a
 //! [limit](DeadLetters::limit) can select different ones there. A [`Plan`] always acts on the dead letters that it has
 //! counted.
 //!
@@ -70,21 +70,15 @@
 //! never moves if it names no queue, or if the broker itself has dead-lettered it, because a copy would lose its
 //! origin. After 10,000, the run ends early at such a one.
 
-mod action;
+// This file has the selection, and decides which dead letters match. `location` finds and counts the dead-letter queue,
+// `scan` reads it, `plan` prepares a change, and `run` carries one out, usually with a `pass` through the queue.
 mod breakdown;
-mod by_age;
 mod edit;
-mod filter;
-mod in_place;
-mod kinds;
 mod location;
-mod overrun;
-mod overtaking;
 mod pass;
 mod plan;
 mod run;
 mod scan;
-mod stock;
 
 use std::fmt;
 use std::future::pending;
@@ -99,19 +93,22 @@ pub use breakdown::{Breakdown, CauseGroup};
 pub use edit::Edit;
 pub use plan::Plan;
 
-pub(super) use action::Action;
 #[cfg(feature = "dashboard")]
 pub(super) use breakdown::Tally;
 pub(super) use location::Location;
 
-use self::filter::{Filter, Selector};
-use super::scope::require_choice;
+use self::breakdown::is_in_group;
+use super::conditions::{Conditions, any_of, any_or_none, require_choice};
+use super::partial_failure::{BulkChange, is_refusal};
 use crate::broker::Broker;
 use crate::broker::backend::Count;
 use crate::codec::queue::origin_of;
-use crate::error::Result;
+use crate::error::text::duration;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
 use crate::precompiled::Precompiled;
-use crate::source::SourceOptions;
+use crate::source::expiry::{EXPIRED, is_expired_letter};
+use crate::source::{Cause, DeadLetter, SourceOptions};
 
 /// The dead letters of one queue, or those that match a filter.
 ///
@@ -310,9 +307,9 @@ impl<F> DeadLetters<F> {
         self.cast()
     }
 
-    /// Selects one [`CauseGroup`], and replaces the conditions that waiting messages have, too.
+    /// Selects the [`CauseGroup`] with this key, if any, and replaces the shared [`Conditions`].
     #[cfg(feature = "dashboard")]
-    pub(super) fn exactly(mut self, group: Option<u64>, conditions: super::conditions::Conditions) -> Self {
+    pub(super) fn exactly(mut self, group: Option<u64>, conditions: Conditions) -> Self {
         (self.filter.group, self.filter.conditions) = (group, conditions);
         self
     }
@@ -441,7 +438,7 @@ impl DeadLetters {
     fn check_choice(&self, action: Action) -> Result<()> {
         let is_harmless = action == Action::Redrive && self.edit.is_none();
         let has_chosen = is_harmless || self.takes_all || self.filter.narrows();
-        require_choice(has_chosen, action.attempt().operation, &self.queue)
+        require_choice(has_chosen, action.bulk_change().operation, &self.queue)
     }
 
     /// Returns these dead letters for the search that precedes a run, whose progress must not count them as done.
@@ -524,7 +521,7 @@ impl<F> fmt::Debug for DeadLetters<F> {
 pub struct Summary {
     /// Dead letters in the queue at the start, as far as they are known. [`total()`](Self::total()) has the accuracy.
     pub total: u64,
-    /// Dead letters that were redriven or deleted. For a command that only looks, those that it has selected.
+    /// Dead letters that were redriven or deleted. For a command that only reads, those that it has selected.
     pub done: u64,
     /// Dead letters that stay, because they do not match the filter.
     pub kept: u64,
@@ -558,5 +555,174 @@ impl Summary {
     /// Returns the number of dead letters that are done, kept, expired or foreign.
     pub fn seen(&self) -> u64 {
         self.done + self.kept + self.expired + self.foreign
+    }
+}
+
+/// The thing that a run does with a dead letter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    Redrive,
+    Delete,
+    /// Republishes a dead letter that stays to the end of its queue, so that the run need not hold it any longer.
+    MoveToEnd,
+}
+
+impl Action {
+    fn bulk_change(self) -> BulkChange {
+        let (operation, participle, copies) = match self {
+            Self::Redrive => ("redrive", "redriven", true),
+            Self::Delete => ("purge", "deleted", false),
+            Self::MoveToEnd => ("move", "moved", true),
+        };
+        BulkChange { operation, things: "dead letters", participle, copies }
+    }
+
+    /// Completes the error of deleting a dead letter. After a copy, even a refusal does not mean that nothing has changed.
+    fn not_deleted(self, error: Error) -> Error {
+        if self != Self::Redrive || !is_refusal(&error) {
+            return error;
+        }
+        Error::new(ErrorKind::Unconfirmed, "redrive")
+            .with_message("a dead letter was copied to its queue, but could not be deleted")
+            .with_source(error)
+    }
+}
+
+/// The conditions of a command. A dead letter must meet each one that is set, with any of its values.
+#[derive(Clone, Default, PartialEq)]
+struct Filter {
+    conditions: Conditions,
+    causes: Vec<String>,
+    older_than: Duration,
+    newer_than: Option<Duration>,
+    /// The key of a [`CauseGroup`](CauseGroup).
+    group: Option<u64>,
+}
+
+impl Filter {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns true if any condition is set, so that the filter does not simply select all.
+    fn narrows(&self) -> bool {
+        let Self { conditions, causes, older_than, newer_than, group } = self;
+        conditions.narrows()
+            || !causes.is_empty()
+            || !older_than.is_zero()
+            || newer_than.is_some()
+            || group.is_some()
+    }
+
+    /// Returns true if the filter names the cause `expired`, and the message has it.
+    fn asks_for_expired(&self, message: &Message) -> bool {
+        self.causes.iter().any(|code| code == EXPIRED)
+            && DeadLetter::of(message).is_some_and(|letter| letter.cause.code() == EXPIRED)
+    }
+
+    fn describe(&self) -> Vec<String> {
+        let Self { conditions, causes, older_than, newer_than, group } = self;
+        let own = [
+            any_of("cause", causes),
+            group.map(|_| "the chosen cause and error".to_owned()),
+            (!older_than.is_zero()).then(|| format!("older than {}", duration(*older_than))),
+            newer_than.map(|age| format!("newer than {}", duration(age))),
+        ];
+        own.into_iter().flatten().chain(conditions.describe()).collect()
+    }
+
+    fn matches(&self, message: &Message, letter: Option<&DeadLetter>, now: SystemTime) -> bool {
+        let cause = letter.map(|letter| &letter.cause);
+        any_or_none(&self.causes, |code| cause.is_some_and(|cause| has_code(cause, code)))
+            && self.matches_age(letter, now)
+            && self.group.is_none_or(|key| is_in_group(cause, key))
+            && self.conditions.matches(message, letter, cause.and_then(Cause::detail))
+    }
+
+    fn matches_age(&self, letter: Option<&DeadLetter>, now: SystemTime) -> bool {
+        match letter.map(|letter| letter.at).filter(|at| *at > SystemTime::UNIX_EPOCH) {
+            Some(at) => {
+                let age = now.duration_since(at).unwrap_or_default();
+                self.older_than <= age && self.newer_than.is_none_or(|limit| age < limit)
+            }
+            None => self.older_than.is_zero() && self.newer_than.is_none(),
+        }
+    }
+}
+
+/// Returns true if the cause has this code, or the last attempt had.
+fn has_code(cause: &Cause, code: &str) -> bool {
+    let starts_with = |text: &str, code| {
+        text.strip_prefix(code).is_some_and(|rest: &str| rest.is_empty() || rest.starts_with(':'))
+    };
+    let ends_retries =
+        ["retry_exhausted", "would_expire", EXPIRED].into_iter().any(|end| starts_with(cause.code(), end));
+    let last = cause.detail().filter(|_| ends_retries);
+    starts_with(cause.code(), code) || last.is_some_and(|last| starts_with(last, code))
+}
+
+/// A filter, with the facts of one command. Every command decides with [`judge`](Self::judge), so that a list, a plan and
+/// its run agree. Does no I/O.
+struct Selector<'a> {
+    filter: &'a Filter,
+    queue: &'a str,
+    /// True if other queues may have their dead letters in the same dead-letter queue.
+    may_be_shared: bool,
+    includes_unknown_origin: bool,
+    includes_expired: bool,
+    /// `None` for a command that only reads.
+    action: Option<Action>,
+    /// The time from which ages count. It is fixed, so that a long run selects the same as a short one.
+    now: SystemTime,
+}
+
+/// The decision about one dead letter. All but `Selected` leave it in the queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Selected,
+    /// The filter does not match.
+    Kept,
+    /// The filter matches, but a redrive would have the message handled after its expiry.
+    Expired,
+    /// The message cannot be redriven, because it names another queue or none.
+    Foreign,
+    /// The message may belong to another queue that shares the dead-letter queue.
+    OtherQueue,
+}
+
+impl Selector<'_> {
+    /// Returns true if the message counts for [`Summary::left_behind`]: it matches the filter, but stays because of its
+    /// origin, and no command for another queue would take it either.
+    fn leaves_behind(&self, message: &Message, verdict: Verdict) -> bool {
+        if !matches!(verdict, Verdict::Foreign | Verdict::OtherQueue) {
+            return false;
+        }
+        let letter = DeadLetter::of(message);
+        let has_other_owner =
+            self.may_be_shared && letter.as_ref().is_some_and(|letter| !letter.queue.is_empty());
+        !has_other_owner && self.filter.matches(message, letter.as_ref(), self.now)
+    }
+
+    fn judge(&self, message: &Message) -> Verdict {
+        let letter = DeadLetter::of(message);
+        let origin = letter.as_ref().map(|letter| &*letter.queue).filter(|queue| !queue.is_empty());
+        let is_named = || self.filter.conditions.ids.as_ref().is_some_and(|ids| ids.contains(message.id()));
+        let is_included = || self.includes_unknown_origin || is_named();
+        // The first value is `Some(true)` if the message names this queue, and `None` if it names no queue.
+        match (origin.map(|queue| origin_of(queue).unwrap_or(queue) == self.queue), self.action) {
+            (Some(false), _) if self.may_be_shared => Verdict::OtherQueue,
+            (None, Some(_)) if self.may_be_shared && !is_included() => Verdict::OtherQueue,
+            (None, Some(Action::Redrive)) if !is_included() => Verdict::Foreign,
+            (Some(false), Some(Action::Redrive)) => Verdict::Foreign,
+            _ if !self.filter.matches(message, letter.as_ref(), self.now) => Verdict::Kept,
+            (_, Some(Action::Redrive)) if self.is_too_late(message) => Verdict::Expired,
+            _ => Verdict::Selected,
+        }
+    }
+
+    fn is_too_late(&self, message: &Message) -> bool {
+        !self.includes_expired
+            && is_expired_letter(message, self.now)
+            && !self.filter.asks_for_expired(message)
     }
 }

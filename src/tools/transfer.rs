@@ -38,8 +38,8 @@ use futures::future::{BoxFuture, Either, FutureExt, Shared, ready};
 use futures::{SinkExt, StreamExt};
 use tokio_util::sync::CancellationToken;
 
-use super::failure::Attempt;
 use super::pacer::Pacer;
+use super::partial_failure::BulkChange;
 use crate::broker::{Admission, Broker, Copying};
 use crate::clock::within;
 use crate::error::{Error, ErrorKind, Result};
@@ -51,19 +51,20 @@ use crate::source::{BackgroundKeeper, Delivery, MessageSource, Prefetch, Receipt
 /// The limit for unconfirmed copies, for unconfirmed acks, and for refused messages.
 const MAX_UNSETTLED: usize = 1_000;
 
-/// The limit for unconfirmed copies of the messages that have returned.
-const MAX_PUT_BACK: usize = 100;
+/// The limit for unconfirmed copies of the messages that are [demoted](Transfer::demote).
+const MAX_DEMOTING: usize = 100;
 
 /// The time without a message after which the queue is counted.
 const QUIET: Duration = Duration::from_secs(2);
 
 /// The time to wait for messages that others hold, beyond their lease. A killed transfer returns them by then.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LEASE_MARGIN: Duration = Duration::from_secs(10);
 
 /// If the count lags, a transfer goes beyond it until this many messages in a row are newer than its start.
 const NEW_IN_A_ROW: u32 = 10;
 
-const MOVE: Attempt = Attempt { operation: "move", things: "messages", participle: "moved", copies: true };
+const MOVE: BulkChange =
+    BulkChange { operation: "move", things: "messages", participle: "moved", copies: true };
 
 /// A move of the messages of one queue to another.
 #[derive(Clone)]
@@ -97,18 +98,25 @@ pub struct Progress {
 }
 
 /// The marks by which a transfer recognizes the messages that return to a queue that is sorted by priority.
+///
+/// A moved message can fail in the destination, and be dead-lettered to the queue that it came from. Its priority can
+/// then put it ahead of the messages that are yet to move.
 struct Marks {
+    /// On each copy in the destination.
     moved: Mark,
-    /// For one that has returned, and was put behind all others.
-    put_back: Mark,
+    /// On a message that has returned, and was republished behind all others.
+    demoted: Mark,
 }
 
-/// A source, with the state that receiving and copying share.
+/// One pass over the messages that were counted, with the state that receiving and copying share. A transfer repeats it
+/// while the queue shrinks.
 struct Round<'a> {
+    /// `None` unless the first queue is sorted by priority.
     marks: Option<&'a Marks>,
     /// True if the count of this round has no message that the transfer has moved before.
     is_first: bool,
     source: Arc<dyn MessageSource>,
+    /// The number of messages that the destination has refused. They stay in flight until the round ends.
     refused: AtomicU64,
     /// Ends the receiving after an error.
     halt: CancellationToken,
@@ -211,7 +219,7 @@ impl Transfer {
                 self.warn_about_order().await;
             }
             let marks = (self.from.live_facts().sorts_by_priority)
-                .then(|| Marks { moved: Mark::random(), put_back: Mark::random() });
+                .then(|| Marks { moved: Mark::random(), demoted: Mark::random() });
             while progress.moved < self.limit && (progress.left > 0 || lags) {
                 let allowed = self.limit - progress.moved;
                 let counted = progress.left.min(allowed);
@@ -277,30 +285,32 @@ impl Transfer {
             halt: CancellationToken::new(),
         };
         let (sender, deliveries) = mpsc::channel(8);
-        let (returner, returned) = mpsc::channel(8);
+        let (to_demote, returned) = mpsc::channel(8);
         let receiving = async {
             tokio::select! {
                 biased;
                 () = self.stop.clone() => Ok(false),
                 () = round.halt.cancelled() => Ok(false),
-                received = self.receive(&round, wanted, sender, returner) => received,
+                received = self.receive(&round, wanted, sender, to_demote) => received,
             }
         };
-        let (received, copied, put_back) =
-            tokio::join!(receiving, self.copy(&round, deliveries, progress), self.put_back(&round, returned));
-        // Closing has less time for the messages that a copy must replace.
+        let (received, copied, demoted) =
+            tokio::join!(receiving, self.copy(&round, deliveries, progress), self.demote(&round, returned));
+        // Release first, because `close` allows less time for the messages that a copy must replace.
         let released = round.source.release().await;
         let closed = released.and(round.source.close().await);
-        copied.and(put_back).and(received).and_then(|has_received_all| closed.map(|()| has_received_all))
+        copied.and(demoted).and(received).and_then(|has_received_all| closed.map(|()| has_received_all))
     }
 
+    /// Passes the messages to move to `sender`. Returns true if it has received `wanted.end()` of them.
+    ///
     /// Cancel safe, because closing the source requeues the messages that were not passed on.
     async fn receive(
         &self,
         round: &Round<'_>,
         wanted: RangeInclusive<u64>,
         mut sender: mpsc::Sender<Delivery>,
-        mut returner: mpsc::Sender<Delivery>,
+        mut to_demote: mpsc::Sender<Delivery>,
     ) -> Result<bool> {
         let clock = &*self.from.clock();
         let mut pacer = Pacer::new(self.rate, clock.now());
@@ -311,7 +321,7 @@ impl Transfer {
                 return Ok(false);
             }
             pacer.ready(clock).await;
-            let Some(delivery) = self.next_unmoved(round, &mut returner).await? else { return Ok(false) };
+            let Some(delivery) = self.next_unmoved(round, &mut to_demote).await? else { return Ok(false) };
             pacer.count(clock.now());
             let is_new = delivery.message.ready_at().is_none_or(|time| time > start);
             new_in_a_row = if is_new { new_in_a_row + 1 } else { 0 };
@@ -320,34 +330,35 @@ impl Transfer {
         Ok(true)
     }
 
-    /// Like [`next`](Self::next), but passes the messages that have returned to the queue to `returner`.
+    /// Like [`next`](Self::next), but passes the messages that have returned to the queue to `to_demote`.
     async fn next_unmoved(
         &self,
         round: &Round<'_>,
-        returner: &mut mpsc::Sender<Delivery>,
+        to_demote: &mut mpsc::Sender<Delivery>,
     ) -> Result<Option<Delivery>> {
         while let Some(Delivery { message, receipt }) = self.next(round).await? {
             match round.marks {
                 Some(marks) if marks.moved.is_on(&message) && round.is_first => {
-                    let message = marks.put_back.put_on(message).behind_all();
-                    let passed = returner.feed(Delivery { message, receipt }).await;
+                    let message = marks.demoted.put_on(message).behind_all();
+                    let passed = to_demote.feed(Delivery { message, receipt }).await;
                     passed.map_err(|_| Error::new(ErrorKind::Closed, "move"))?;
                 }
-                // The messages from before the start have had their turn.
-                Some(marks) if marks.moved.is_on(&message) || marks.put_back.is_on(&message) => break,
+                // All messages from before the start have been received, so the round is over.
+                Some(marks) if marks.moved.is_on(&message) || marks.demoted.is_on(&message) => break,
                 _ => return Ok(Some(Delivery { message, receipt })),
             }
         }
         Ok(None)
     }
 
-    /// Replaces each message with a copy in the same queue. After an error, completes the copies that have started.
-    async fn put_back(&self, round: &Round<'_>, returned: mpsc::Receiver<Delivery>) -> Result<()> {
+    /// Replaces each returned message with a copy behind all others in the same queue. After an error, completes the
+    /// copies that have started.
+    async fn demote(&self, round: &Round<'_>, returned: mpsc::Receiver<Delivery>) -> Result<()> {
         let replace = |Delivery { message, receipt }| async move {
             self.from.republish(&self.queue, &self.options, message).await?;
             round.source.ack(receipt).await
         };
-        let (mut outcomes, mut result) = (returned.map(replace).buffered(MAX_PUT_BACK), Ok(()));
+        let (mut outcomes, mut result) = (returned.map(replace).buffered(MAX_DEMOTING), Ok(()));
         while let Some(outcome) = outcomes.next().await {
             // After a lost connection, the message arrives again.
             if let Some(error) = outcome.err().filter(|error| error.kind() != ErrorKind::Stale) {
@@ -360,8 +371,8 @@ impl Transfer {
 
     /// Returns `None` if no further message is to be expected.
     async fn next(&self, Round { source, refused, .. }: &Round<'_>) -> Result<Option<Delivery>> {
-        let patience = source.capabilities().lease.unwrap_or_default().saturating_add(PATIENCE);
-        for round in 0..patience.as_secs() / QUIET.as_secs() {
+        let timeout = source.capabilities().lease.unwrap_or_default().saturating_add(LEASE_MARGIN);
+        for round in 0..timeout.as_secs() / QUIET.as_secs() {
             if let Some(delivery) = within(&*self.from.clock(), QUIET, source.receive()).await {
                 return delivery.map(Some);
             }
@@ -369,16 +380,17 @@ impl Transfer {
             if stats.ready + stats.in_flight.unwrap_or(0) <= refused.load(Ordering::Relaxed) {
                 break;
             }
+            // Warns once, after the third quiet period.
             if round == 2 && key_facts(&**source).has_waiting {
                 tracing::warn!(
-                    target: "windlass::transfer", queue = self.queue, limit = ?patience,
+                    target: "windlass::transfer", queue = self.queue, limit = ?timeout,
                     "some messages cannot be moved yet, because an earlier message with the same key is in flight \
                      or delayed; stop the source queue's consumers, and release any delayed messages with \
                      `windlass messages run-now`"
                 );
             } else if round == 2 {
                 tracing::warn!(
-                    target: "windlass::transfer", queue = self.queue, limit = ?patience,
+                    target: "windlass::transfer", queue = self.queue, limit = ?timeout,
                     "the move is waiting for messages that another consumer is holding; stop the source \
                      queue's consumers so that the move can finish"
                 );
@@ -387,7 +399,8 @@ impl Transfer {
         Ok(None)
     }
 
-    /// Publishes each message, and then acks it. After an error, completes the copies that have started.
+    /// Publishes each message, and acks it only after the confirmation, so that a crash loses nothing. After an error,
+    /// completes the copies that have started.
     async fn copy(
         &self,
         round: &Round<'_>,
@@ -430,9 +443,11 @@ impl Transfer {
     }
 }
 
+/// The result of moving one message.
 enum Outcome {
     /// The copy is confirmed. Has the result of the ack.
     Copied(Result<()>),
+    /// The copy has failed, and the original is still unsettled.
     Failed(Error, Receipt),
 }
 

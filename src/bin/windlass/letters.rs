@@ -1,4 +1,4 @@
-//! The commands of `dlq`.
+//! The subcommands of `dlq`, which present `windlass::dead_letters`. `dlq edit` is in `editing.rs`.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::ops::ControlFlow;
@@ -17,7 +17,7 @@ use super::args::live::filtered;
 use super::args::registry::Registry;
 use super::bodies::Shown;
 use super::live::show_scope;
-use super::terminal::{Exit, Output, Progress, agrees, amount, stop_signal, warn_of};
+use super::terminal::{Exit, Output, Progress, amount, confirm, stop_signal, warn_of};
 use super::{editing, views};
 
 pub(crate) async fn run(
@@ -87,7 +87,7 @@ pub(crate) async fn run(
             progress.clear();
             show_scope(plan.scope(), planned.done);
             if stop.is_cancelled()
-                || planned.done > 0 && !agrees(question(&selection.queue, &planned), &stop).await
+                || planned.done > 0 && !confirm(question(&selection.queue, &planned), &stop).await
             {
                 return Ok(Output::unconfirmed("deleted"));
             }
@@ -160,6 +160,7 @@ async fn export(letters: &DeadLetters) -> Result<Output> {
     }
 }
 
+/// Returns a note if the command ended before it had read all dead letters.
 fn unread(summary: &Summary) -> Option<String> {
     let count = amount(summary.unseen());
     summary.ended_early.then(|| {
@@ -182,6 +183,7 @@ fn question(queue: &str, summary @ Summary { done, ended_early, .. }: &Summary) 
     format!("{queue} has {total} {letters}{doubt}. Delete the {done} that {verb}?")
 }
 
+/// Describes a dry run. `done` is "redriven" or "deleted", and is also the name of the number in JSON.
 fn preview(plan: &Plan, done: &str) -> Output {
     let (breakdown, summary) = (plan.breakdown(), &plan.breakdown().summary);
     let groups =

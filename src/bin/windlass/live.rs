@@ -1,4 +1,4 @@
-//! The commands of `messages`, and `empty` and `delete`.
+//! The subcommands of `messages`, and the commands `empty` and `delete`, which present `windlass::live`.
 
 use std::time::SystemTime;
 
@@ -15,12 +15,13 @@ use super::args::registry::Registry;
 use super::args::{Consent, WholeQueue};
 use super::bodies::{self, Shown};
 use super::terminal::{
-    self, Exit, Output, Progress, agrees, cell, note, printable, sparse_table, stop_signal,
+    self, Exit, Output, Progress, cell, confirm, note, printable, sparse_table, stop_signal,
 };
 use super::views;
 
 /// The texts of a repair.
 struct Words {
+    /// Gets the queue, and a text such as "3 messages".
     question: fn(&str, &str) -> String,
     /// Also the name of the number in JSON.
     done: &'static str,
@@ -99,7 +100,7 @@ pub(crate) async fn delete(
     let (mut count, mut total) = (repair.count(), repair.total());
     if !consent.dry_run {
         let question = format!("Delete the queue {queue} with {}?", terminal::messages(total));
-        if !consent.yes && !agrees(question, &stop_signal()).await {
+        if !consent.yes && !confirm(question, &stop_signal()).await {
             return Ok(Output::unconfirmed("deleted"));
         }
         (count, total) = run_and_count(if consent.yes { repair.whatever_it_holds() } else { repair }).await?;
@@ -127,6 +128,7 @@ pub(crate) fn show_scope(Scope { filters, first }: &Scope, count: u64) {
     }
 }
 
+/// Shows a plan, asks for a confirmation unless the flags skip it, and runs the plan.
 async fn carry_out(
     repair: Plan,
     queue: &str,
@@ -146,12 +148,12 @@ async fn carry_out(
             .with_accuracy(total));
     }
     let is_needed = total != Count::Exact(0);
-    if is_needed && !yes && !agrees(question(queue, &terminal::messages(total)), &stop).await {
+    if is_needed && !yes && !confirm(question(queue, &terminal::messages(total)), &stop).await {
         return Ok(Output::unconfirmed(done));
     }
     let bar = Progress::new();
     let repair = repair.until(stop.cancelled_owned()).on_progress(move |changed| bar.set(changed, count));
-    // Without a question, nothing may change. A broker that empties a queue at once would take messages that it has not counted.
+    // An empty plan was not confirmed, so it must not run: a broker that purges would take messages that it has not counted.
     let (changed, result) = if is_needed { run_and_count(repair).await? } else { (0, total) };
     let mut text = format!("{} {done}", terminal::messages(result));
     let is_incomplete = total.is_exact() && changed < count;

@@ -1,4 +1,5 @@
-//! Writes to the terminal: tables, progress and questions. Text from a broker cannot control it.
+//! Writes to the terminal: tables, progress and questions. Text from a broker must go through `printable`, which
+//! escapes control characters.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -26,6 +27,7 @@ pub(crate) struct Output {
     pub(crate) exit: Exit,
 }
 
+/// The exit codes, which `--help` lists and scripts rely on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Exit {
     #[default]
@@ -98,7 +100,7 @@ pub(crate) fn warn_of(caveats: &[String], queue: &str) {
 }
 
 /// Returns true if the user confirms a change before `stop`. Asks on standard error, because standard output may go to a file.
-pub(crate) async fn agrees(question: String, stop: &CancellationToken) -> bool {
+pub(crate) async fn confirm(question: String, stop: &CancellationToken) -> bool {
     if stop.is_cancelled() {
         return false;
     }

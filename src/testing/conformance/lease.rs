@@ -1,9 +1,11 @@
 //! Distinguishes a message that a source has requeued from one whose lease has ended.
+//!
+//! Every unsettled message returns after its lease, so a source that never requeues would pass a case that simply waits.
 
 use std::time::{Duration, Instant};
 
-use super::skips::{Case, Skips};
 use super::steps::{Source, ack, cross_off, expect_id, receive};
+use super::{Case, Skips};
 use crate::clock::{LONGEST_WAIT, after, within};
 use crate::source::Delivery;
 

@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use super::Harness;
-use super::declared::{NO_CUTS, try_cut};
-use super::skips::Case;
 use super::steps::{
-    Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish,
-    receive_again,
+    NO_CUTS, Source, ack, close, expect_empty, expect_id, expect_nothing, ids, nack, next, open, publish,
+    receive_again, try_cut,
 };
+use super::{Case, Harness};
 use crate::source::{Delivery, Nack};
 
 /// Opens two sources for an empty queue. If the queue has a partition, the first source owns it.
@@ -48,6 +46,7 @@ pub(super) async fn take_over<H: Harness>(harness: &Case<H>, owner: &Source) -> 
     if !harness.capabilities().partitioned {
         return other;
     }
+    // After each cut, the broker may give the partition to either source.
     for _ in 0..10 {
         assert!(try_cut(harness).await, "{NO_CUTS}, which is required for a partitioned broker");
         let (receiver, delivery) = receive_from_owner(harness, [owner, &other]).await;
@@ -64,7 +63,7 @@ pub(super) async fn take_over<H: Harness>(harness: &Case<H>, owner: &Source) -> 
 }
 
 /// Checks that only the owner receives messages, and that the next owner gets exactly the unsettled ones, in order.
-pub(super) async fn take_turns<H: Harness>(harness: &Case<H>, owner: &Source, other: &Source) {
+pub(super) async fn expect_partition_handover<H: Harness>(harness: &Case<H>, owner: &Source, other: &Source) {
     let ids = ids("m", 100);
     publish(harness, &ids).await;
     expect_nothing(harness, other).await;

@@ -1,27 +1,23 @@
-//! The live counts: of all queues, and of one.
+//! The live counts of all queues and of one, with their charts and warnings. The script of a page polls the `…_live`
+//! routes to refresh them.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use askama::Template;
 use axum::extract::{Query, State};
 use axum::response::Response;
 
-use super::App;
-use super::advice::advice;
-use super::chart::Chart;
-use super::page::{Frame, render};
 use super::selection::{List, Selection};
 use super::text::{self, number};
+use super::{App, Frame, render};
 use crate::error::text::age;
 use crate::error::{Chain, Escaped};
-use crate::tools::overview::monitor::{Board, Fault};
-use crate::tools::overview::{Count, Counts, Flow, History, QueueStatus, Verdict};
+use crate::tools::overview::monitor::{Fault, Snapshot};
+use crate::tools::overview::{Count, Counts, Flow, HISTORY, History, QueueStatus, StuckReason, Verdict};
 
-type Number = fn(&Counts) -> Count;
-
-/// The label, the style and the source of each number.
+/// The label, the CSS class and the getter of each number. `Queues::new` relies on their order.
 const NUMBERS: [(&str, &str, Number); 4] = [
     ("Ready", "ready", Counts::ready),
     ("Delayed", "delayed", Counts::delayed),
@@ -31,12 +27,22 @@ const NUMBERS: [(&str, &str, Number); 4] = [
 
 const UNKNOWN: &str = "?";
 
+/// The time that a chart shows at least.
+const SHORTEST_SPAN: Duration = Duration::from_secs(30);
+
+/// A line is broken if no page has asked for counts for this time.
+const LONGEST_GAP: Duration = Duration::from_secs(90);
+
+const MAX_POINTS: usize = 120;
+
+type Number = fn(&Counts) -> Count;
+
 /// The numbers of one history, with their charts.
 #[derive(Template)]
 #[template(path = "cards.html")]
 pub(super) struct Cards {
     fault: Option<Fault>,
-    /// The title and the text of the warning for a queue that needs a look.
+    /// The title and the text of the warning for a queue that needs attention.
     warning: Option<(String, &'static str)>,
     remark: Option<String>,
     /// The queues whose verdict is not known yet.
@@ -62,6 +68,7 @@ struct Cell {
     is_faint: bool,
 }
 
+/// One queue in the overview.
 struct Row {
     selection: Selection,
     /// Each with the URL of its list, if it has one.
@@ -81,6 +88,7 @@ struct Row {
     job: Option<String>,
 }
 
+/// The part of the overview that refreshes itself.
 #[derive(Template)]
 #[template(path = "queues.html")]
 struct Queues {
@@ -98,21 +106,21 @@ struct OverviewPage {
 }
 
 pub(super) async fn overview(State(app): State<Arc<App>>) -> Response {
-    let queues = app.board(|board, now| Queues::new(&app, board, now)).await;
+    let queues = app.snapshot(|snapshot, now| Queues::new(&app, snapshot, now)).await;
     render(&OverviewPage { frame: app.frame(), queues })
 }
 
 pub(super) async fn overview_live(State(app): State<Arc<App>>) -> Response {
-    render(&app.board(|board, now| Queues::new(&app, board, now)).await)
+    render(&app.snapshot(|snapshot, now| Queues::new(&app, snapshot, now)).await)
 }
 
 pub(super) async fn queue_live(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Response {
-    render(&app.board(|board, now| Cards::of_queue(board, &selection, now)).await)
+    render(&app.snapshot(|snapshot, now| Cards::of_queue(snapshot, &selection, now)).await)
 }
 
 impl Queues {
-    fn new(app: &App, board: &Board, now: Instant) -> Self {
-        let fault = board.fault(now);
+    fn new(app: &App, snapshot: &Snapshot, now: Instant) -> Self {
+        let fault = snapshot.fault(now);
         let listable = app.frame().lists;
         let row = |status: &QueueStatus| {
             let counts = status.counts.as_ref().ok().filter(|_| fault.is_none());
@@ -133,7 +141,7 @@ impl Queues {
                 trend: counts.and(status.trend).and_then(text::trend),
                 remark: counts.and(status.remark()),
                 oldest: counts.and_then(oldest).unwrap_or(UNKNOWN.into()),
-                chart: Chart::new(board.history(status), NUMBERS[0].2, now),
+                chart: Chart::new(snapshot.history(status), NUMBERS[0].2, now),
                 error: status
                     .counts
                     .as_ref()
@@ -143,14 +151,14 @@ impl Queues {
                 job: app.jobs.running_on(status).map(|job| job.url("job")),
             }
         };
-        let mut rows: Vec<_> = board.queues.iter().map(row).collect();
+        let mut rows: Vec<_> = snapshot.queues.iter().map(row).collect();
         rows.sort_by_key(|Row { verdict, is_measuring, is_busy, .. }| {
             let is_stuck = matches!(verdict, Verdict::Stuck(_));
             Reverse((is_stuck, verdict.is_warning(), *is_measuring, *is_measuring && *is_busy))
         });
         let warnings = rows.iter().filter(|row| row.verdict.is_warning()).count() as u64;
         let uncounted = rows.iter().filter(|row| row.error.is_some()).count();
-        let mut cards = Cards::new(board, &board.totals, fault, now);
+        let mut cards = Cards::new(snapshot, &snapshot.totals, fault, now);
         let measuring = rows.iter().filter(|row| row.is_measuring).count() as u64;
         cards.measuring = (measuring > 0).then(|| text::several(measuring, "queue"));
         Self { rows, uncounted, warnings, cards }
@@ -158,15 +166,15 @@ impl Queues {
 }
 
 impl Cards {
-    pub(super) fn of_queue(board: &Board, selection: &Selection, now: Instant) -> Self {
-        let Some(status) = board.find(&selection.name, selection.group()) else {
+    pub(super) fn of_queue(snapshot: &Snapshot, selection: &Selection, now: Instant) -> Self {
+        let Some(status) = snapshot.find(&selection.name, selection.group()) else {
             let gone = Fault { title: "The queue no longer exists", text: "It was deleted.".into() };
-            return Self::new(board, &History::new(), board.fault(now).or(Some(gone)), now);
+            return Self::new(snapshot, &History::new(), snapshot.fault(now).or(Some(gone)), now);
         };
         let error = status.counts.as_ref().err();
         let own = error
             .map(|error| Fault { title: "This queue cannot be counted", text: Chain(error).to_string() });
-        let mut cards = Self::new(board, board.history(status), board.fault(now).or(own), now);
+        let mut cards = Self::new(snapshot, snapshot.history(status), snapshot.fault(now).or(own), now);
         if let (Ok(counts), None) = (&status.counts, &cards.fault) {
             cards.measuring = status.is_measuring.then(|| "this queue".into());
             cards.warning = advice(status.verdict);
@@ -190,8 +198,8 @@ impl Cards {
         cards
     }
 
-    fn new(board: &Board, history: &History, fault: Option<Fault>, now: Instant) -> Self {
-        let none = board.queues.is_empty().then(Counts::default);
+    fn new(snapshot: &Snapshot, history: &History, fault: Option<Fault>, now: Instant) -> Self {
+        let none = snapshot.queues.is_empty().then(Counts::default);
         let counts = history.back().and_then(|(_, counts)| *counts).or(none).filter(|_| fault.is_none());
         let card = |(cell, (.., number)): (Cell, (_, _, Number))| {
             let chart = Chart::new(history, number, now);
@@ -202,7 +210,7 @@ impl Cards {
             };
             Card { cell, chart, caption }
         };
-        let counted = board.counted_at.map(|time| now - time).filter(|elapsed| elapsed.as_secs() >= 5);
+        let counted = snapshot.counted_at.map(|time| now - time).filter(|elapsed| elapsed.as_secs() >= 5);
         let counted = counted.map(|elapsed| format!("Last counted {} ago.", age(elapsed)));
         let oldest = counts
             .and_then(|counts| counts.oldest_unfinished.max(counts.oldest_retry))
@@ -250,4 +258,105 @@ fn describe_flow(status: &QueueStatus) -> String {
         None if status.has_counters() => "The rates are being measured.".into(),
         None => "The rates are unknown, because the broker does not report acks for this queue.".into(),
     }
+}
+
+/// One number of a history, as the paths of an SVG image that is 100 units wide and 30 high.
+#[derive(Default)]
+pub(super) struct Chart {
+    pub(super) line: String,
+    pub(super) area: String,
+    /// The highest value, and the time that the chart covers.
+    pub(super) peak: u64,
+    pub(super) span: Duration,
+}
+
+impl Chart {
+    pub(super) fn new(history: &History, number: fn(&Counts) -> Count, now: Instant) -> Self {
+        let samples = history
+            .iter()
+            .map(|(time, counts)| (now - *time, counts.as_ref().and_then(|counts| number(counts).value())));
+        let samples: Vec<_> = samples.filter(|(age, _)| *age <= HISTORY).collect();
+        let span = samples.first().map_or(SHORTEST_SPAN, |(age, _)| SHORTEST_SPAN.max(*age));
+        let peak = samples.iter().filter_map(|(_, value)| *value).max().unwrap_or(0);
+        let mut chart = Self { peak, span, ..Self::default() };
+        let is_connected = |one: &(Duration, Option<u64>), next: &(Duration, Option<u64>)| {
+            one.1.is_some() && next.1.is_some() && one.0.saturating_sub(next.0) <= LONGEST_GAP
+        };
+        for run in samples.chunk_by(is_connected) {
+            // Each point is the highest of its samples, so that no spike is hidden.
+            let highest = run
+                .chunks(samples.len().div_ceil(MAX_POINTS))
+                .filter_map(|part| part.iter().max_by_key(|(_, value)| *value));
+            chart.draw(highest.filter_map(|(age, value)| Some((*age, (*value)?))).collect());
+        }
+        chart
+    }
+
+    fn draw(&mut self, points: Vec<(Duration, u64)>) {
+        let x = |age: Duration| 100.0 - 100.0 * age.div_duration_f64(self.span);
+        let y = |value| 29.0 - 27.0 * value as f64 / self.peak.max(1) as f64;
+        let (Some((first, _)), Some((last, _))) = (points.first(), points.last()) else { return };
+        let path: String =
+            points.iter().map(|(age, value)| format!("{:.1},{:.1} ", x(*age), y(*value))).collect();
+        // The last step makes a single point visible.
+        self.line += &format!("M{path}h0");
+        self.area += &format!("M{path}{:.1},30 {:.1},30Z", x(*last), x(*first));
+    }
+}
+
+/// Explains a verdict to the person on call. Returns the title and the next step, if it is a warning.
+pub(super) fn advice(verdict: Verdict) -> Option<(String, &'static str)> {
+    Some(match verdict {
+        Verdict::Stuck(StuckReason::NoConsumer) => (
+            "Nothing consumes this queue".into(),
+            "Check that the service is running, and that it uses this queue and consumer group.",
+        ),
+        Verdict::Stuck(StuckReason::NoProgress) => (
+            "This queue is making no progress".into(),
+            "Its consumers are paused, hung, or running very long jobs. Check their logs for a stall warning.",
+        ),
+        Verdict::Stuck(StuckReason::Failing) => (
+            "Nearly all handler calls are failing".into(),
+            "A service that the handlers depend on may be down. Check the consumer logs for the errors.",
+        ),
+        Verdict::Stuck(StuckReason::Unsent) => (
+            "The outbox relay cannot publish some messages".into(),
+            "Their destination may be down or missing. Open the delayed messages to see the errors.",
+        ),
+        Verdict::NoAck(time) => (
+            format!("No ack for {}", age(time)),
+            "This is normal if your jobs take that long. Otherwise, the handlers may be hung; check the consumer logs.",
+        ),
+        Verdict::Growing => (
+            "The consumers are falling behind".into(),
+            "The backlog is growing, because the handlers are too slow, hung or failing. Check the consumer logs.",
+        ),
+        Verdict::Unchanged(time) => (
+            format!("The message counts have not changed for {}", age(time)),
+            "The handlers may be hung, or running long jobs. Check the consumer logs.",
+        ),
+        Verdict::KeyBlocked(time) => (
+            format!("A key has been blocked for {}", age(time)),
+            "Messages are waiting behind a retry or a long job with the same key. If it is a retry, find it among \
+             the delayed messages, and run it now or delete it.",
+        ),
+        Verdict::Unknown | Verdict::Idle | Verdict::Moving | Verdict::Delayed | Verdict::Storage => {
+            return None;
+        }
+    })
+}
+
+#[test]
+fn an_unknown_count_breaks_the_line() {
+    use crate::clock::{Clock, SystemClock};
+    let start = SystemClock.now();
+    let sample = |(second, ready): (u64, Option<u64>)| {
+        (
+            start + Duration::from_secs(second),
+            ready.map(|ready| Counts { ready: Count::Exact(ready), ..Counts::default() }),
+        )
+    };
+    let history = [(0, Some(0)), (25, Some(8)), (50, None), (100, Some(4))].map(sample).into();
+    let chart = Chart::new(&history, Counts::ready, start + Duration::from_secs(100));
+    assert_eq!((&*chart.line, chart.peak), ("M0.0,29.0 25.0,2.0 h0M100.0,15.5 h0", 8));
 }

@@ -8,12 +8,11 @@ use askama::Template;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 
-use super::App;
 use super::message::MessagePage;
-use super::page::{Frame, Page, render};
 use super::queues::Cards;
 use super::selection::{List, ROWS, Selection};
 use super::text::{self, number, start};
+use super::{App, Frame, Page, render};
 use crate::codec::SchemaId;
 use crate::codec::charset::readable_body;
 use crate::error::text::age;
@@ -48,6 +47,7 @@ impl WaitingPage {
     }
 }
 
+/// The messages of one page. Each flag is true if a row has a value for that optional column.
 struct Found {
     rows: Vec<Row>,
     has_keys: bool,
@@ -74,14 +74,14 @@ struct Row {
 pub(super) async fn list(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
     selection.list = selection.list.or(Some(List::Ready));
     app.status(&selection).await?;
-    let found = match app.last_board(|board, now| board.outage(now)).await {
+    let found = match app.last_snapshot(|snapshot, now| snapshot.outage(now)).await {
         Some(_) => Err("The messages cannot be read while the broker is unreachable.".to_owned()),
         None => find(&app, &selection).await.map_err(|error| match (error.kind(), error.message()) {
             (ErrorKind::Unsupported, Some(reason)) => format!("The messages cannot be listed: {reason}."),
             _ => Chain(&error).to_string(),
         }),
     };
-    let cards = app.last_board(|board, now| Cards::of_queue(board, &selection, now)).await;
+    let cards = app.last_snapshot(|snapshot, now| Cards::of_queue(snapshot, &selection, now)).await;
     Ok(render(&WaitingPage { frame: app.frame(), selection, cards, found }))
 }
 
@@ -142,8 +142,8 @@ pub(super) async fn one(State(app): State<Arc<App>>, Query(mut selection): Query
     ];
     let all =
         selection.of_list(selection.list.or(Some(if *is_delayed { List::Delayed } else { List::Ready })));
-    let twin = Selection { place: Some(*place), ..all };
-    Ok(render(&MessagePage::new(&app, &twin, selection.whole, message, facts).await))
+    let only = Selection { place: Some(*place), ..all };
+    Ok(render(&MessagePage::new(&app, &only, selection.whole, message, facts).await))
 }
 
 fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTime) -> String {
@@ -153,7 +153,8 @@ fn due(WaitingMessage { due_at, is_delayed, .. }: &WaitingMessage, now: SystemTi
     }
 }
 
-/// Most brokers do not record the fetch, which cannot be earlier than the due time.
+/// Returns the time for which a message has been in flight. Most brokers do not record the fetch, but it cannot be
+/// earlier than the due time.
 fn held_for(waiting: &WaitingMessage, now: SystemTime) -> String {
     match (waiting.fetched_at, waiting.due_at) {
         (Some(time), _) => age(now.duration_since(time).unwrap_or_default()),

@@ -1,4 +1,7 @@
-//! Counts dead letters by their cause and their last error, in bounded memory. Does no I/O.
+//! Counts dead letters by their cause, their last error and their kind, in bounded memory. Does no I/O.
+//!
+//! Errors often differ only in an id. So each dead letter is counted twice: under the [`pattern`] of its error, and under
+//! the error itself (a variant). A pattern with few variants is reported as those, and any other as one group.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -6,11 +9,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::SystemTime;
 
 use super::Summary;
-use super::kinds::{self, KindCounter};
 use crate::message::Message;
 use crate::source::{Cause, DeadLetter};
 use crate::tools::conditions::kind_of;
-use crate::tools::wording::{merge, pattern, without_positions};
+use crate::tools::error_patterns::{merge, pattern, without_positions};
 
 /// The number of errors with the same [`pattern`] that are counted separately.
 const MAX_VARIANTS: usize = 4;
@@ -18,6 +20,11 @@ const MAX_VARIANTS: usize = 4;
 /// The number of patterns from which further errors are counted by their cause only. From twice as many on, all further
 /// dead letters share one group.
 const MAX_PATTERNS: usize = 1_000;
+
+/// The number of kinds that are counted in one group, and in all groups together.
+const MAX_IN_GROUP: usize = 100;
+
+const MAX_IN_ALL: usize = 10_000;
 
 /// The selected dead letters, counted by their cause and their last error.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,18 +87,22 @@ impl CauseGroup {
     }
 }
 
+/// Returns the key of a group. The hasher has no random seed, because the dashboard puts keys into URLs.
 fn key(cause: Option<&str>, error: Option<&str>, is_rest: bool) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((cause, error, is_rest))
 }
 
+/// Returns true if a cause belongs to the group with this key, which can be a variant or a whole pattern.
 pub(super) fn is_in_group(cause: Option<&Cause>, group: u64) -> bool {
     let (code, error) = (cause.map(Cause::code), cause.and_then(Cause::detail));
     [without_positions, pattern].into_iter().any(|mask| key(code, error.map(mask).as_deref(), false) == group)
 }
 
+/// The counts of a scan so far.
 #[derive(Default)]
 pub(crate) struct Tally {
-    /// For each pattern, its group and the groups of its first few errors.
+    /// By the key of each pattern, its group and the groups of its first variants. One more than `MAX_VARIANTS` shows
+    /// that there are too many.
     patterns: HashMap<u64, (CauseGroup, Vec<CauseGroup>)>,
     kinds: KindCounter,
 }
@@ -133,8 +144,29 @@ impl Tally {
                 false => variants,
             };
         let mut groups: Vec<_> = self.patterns.into_values().flat_map(choose).collect();
-        groups.iter_mut().for_each(|group| kinds::sort(&mut group.kinds));
+        groups.iter_mut().for_each(|group| sort_kinds(&mut group.kinds));
         groups.sort_by_cached_key(|group| (Reverse(group.count), group.cause.clone(), group.error.clone()));
         Breakdown { groups, summary }
     }
+}
+
+/// Bounds the memory for kinds. Has the number of entries in the lists of all groups.
+#[derive(Default)]
+pub(super) struct KindCounter(usize);
+
+impl KindCounter {
+    /// Counts a kind in the list of a group. A kind that once found no room never does, so each count is exact.
+    pub(super) fn add(&mut self, kinds: &mut Vec<(String, u64)>, kind: Option<&str>) {
+        let Some(kind) = kind else { return };
+        if let Some((_, count)) = kinds.iter_mut().find(|(known, _)| known == kind) {
+            *count += 1;
+        } else if kinds.len() < MAX_IN_GROUP && self.0 < MAX_IN_ALL {
+            self.0 += 1;
+            kinds.push((kind.to_owned(), 1));
+        }
+    }
+}
+
+pub(super) fn sort_kinds(kinds: &mut [(String, u64)]) {
+    kinds.sort_by(|(a, of_a), (b, of_b)| (Reverse(of_a), a).cmp(&(Reverse(of_b), b)));
 }

@@ -1,12 +1,13 @@
-//! Finds the queue that has the dead letters.
+//! Finds the dead-letter queue of a queue, and counts its dead letters, including those that another run holds.
 //!
-//! That is the one which the driver names. If that is `<queue>.dlq` on RabbitMQ and does not exist, it is the one behind the
-//! dead-letter exchange, which only the management API shows.
+//! The driver names the dead-letter queue. If that is `<queue>.dlq` on RabbitMQ and does not exist, it is the queue
+//! behind the dead-letter exchange, which only the management API shows.
 
 use std::collections::HashMap;
 
-use super::DeadLetters;
+use super::{DeadLetters, Summary};
 use crate::broker::ListedQueue;
+use crate::broker::backend::{Count, Presence, Report};
 use crate::codec::queue::dead_letter_queue;
 use crate::error::{Error, ErrorKind, Fix, Result};
 use crate::source::SourceOptions;
@@ -21,7 +22,32 @@ pub(in crate::tools) struct Location {
     pub(in crate::tools) is_behind_exchange: bool,
 }
 
+/// The number of dead letters in a queue, and how far a command can rely on it.
+#[derive(Clone, Copy, Default)]
+pub(in crate::tools) struct Depth {
+    /// The dead letters of which the broker knows.
+    pub(super) known: u64,
+    /// The same number with its accuracy. Not exact if further dead letters may exist.
+    pub(in crate::tools) count: Count,
+    /// True if the count can lack dead letters that are ready, so that it must not end a run.
+    pub(super) lags: bool,
+    /// True if another consumer may hold dead letters that the connection cannot count.
+    has_other_consumer: bool,
+}
+
+impl Depth {
+    fn new(known: u64, lags: bool) -> Self {
+        Self { known, count: Count::new(known, lags), lags, has_other_consumer: false }
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        Summary { total: self.known, counted: self.count, ..Summary::default() }
+    }
+}
+
 impl DeadLetters {
+    /// Returns the dead-letter queue. Fails with `NotFound` if the default one is missing on RabbitMQ, and no other is
+    /// known.
     pub(in crate::tools) async fn find(&self) -> Result<Location> {
         let named = self.named_by_driver().await?;
         if !self.broker.live_facts().has_dead_letter_exchanges || !self.is_default(&named) {
@@ -56,6 +82,7 @@ impl DeadLetters {
         ))
     }
 
+    /// Returns true if the location is `<queue>.dlq`, and the options did not name it.
     fn is_default(&self, location: &Location) -> bool {
         !location.may_be_shared && self.options.dead_letter_queue.is_none()
     }
@@ -77,5 +104,71 @@ impl DeadLetters {
         let cause =
             format!("queue \"{queue}\" does not exist, but a dead-letter exchange may lead to another queue");
         Error::new(ErrorKind::NotFound, "find queue").with_fix(cause, fix)
+    }
+
+    /// Counts the dead letters. Asks the management API only if the queue has another consumer, because its statistics
+    /// lag, and may still show the previous command.
+    pub(super) async fn count_in(&self, location: &Location) -> Result<Depth> {
+        let depth = self.count_with(location, None).await?;
+        if depth.has_other_consumer
+            && let Some(report) = self.broker.report(&location.queue).await?
+        {
+            return self.count_with(location, Some(&report)).await;
+        }
+        Ok(depth)
+    }
+
+    /// Counts the dead letters. `report` is that of the management API, which also knows those in flight.
+    pub(in crate::tools) async fn count_with(
+        &self,
+        location: &Location,
+        report: Option<&Report>,
+    ) -> Result<Depth> {
+        let Location { queue, options, .. } = location;
+        if !self.broker.live_facts().has_partial_stats {
+            let stats = self.broker.stats_with(queue, options).await?;
+            return Ok(Depth::new(stats.ready + stats.in_flight.unwrap_or(0), false));
+        }
+        let survey = self.broker.survey(queue, options).await?;
+        let ready = survey.stats.ready;
+        if let Some(in_flight) = survey.stats.in_flight {
+            return Ok(Depth::new(ready + in_flight, survey.estimates.ready));
+        }
+        let has_other_consumer = survey.presence == Presence::Present;
+        let stats = report.and_then(|report| report.stats);
+        let held = stats.and_then(|stats| stats.in_flight).unwrap_or(0);
+        if !has_other_consumer && held == 0 {
+            return Ok(Depth::new(ready, false));
+        }
+        // Taking a dead letter does not change this sum, so it holds even if the report is older than the other run.
+        let reported = stats.map(|stats| stats.ready + held).filter(|total| *total >= ready.max(1));
+        Ok(Depth {
+            known: reported.unwrap_or(ready),
+            count: Count::new(reported, true),
+            lags: false,
+            has_other_consumer,
+        })
+    }
+
+    /// Completes the summary of a command that has seen all that it could get, and has left `remaining` in the queue.
+    pub(super) async fn conclude(
+        &self,
+        location: &Location,
+        start: Depth,
+        mut summary: Summary,
+        remaining: u64,
+    ) -> Result<Summary> {
+        if start.has_other_consumer {
+            let now = self.count_with(location, None).await?;
+            if now.has_other_consumer || now.known > remaining {
+                let counted = if summary.seen() < summary.total { summary.counted } else { Count::Unknown };
+                return Ok(Summary { ended_early: true, counted, ..summary });
+            }
+            summary.total = summary.seen();
+        }
+        if summary.seen() < summary.total {
+            return Ok(Summary { ended_early: true, ..summary });
+        }
+        Ok(Summary { counted: Count::Exact(summary.total), ..summary })
     }
 }

@@ -1,19 +1,20 @@
 //! Finds out what a redrive or a purge would do, before it does so.
+//!
+//! A plan scans the queue, and keeps the fingerprints of the matches. Its run is an ordinary one with those as a further
+//! filter, so it never takes a dead letter that the user has not confirmed.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::action::Action;
 use super::breakdown::{Breakdown, Tally};
-use super::{DeadLetters, Summary};
+use super::{Action, DeadLetters, Summary};
 use crate::error::Result;
 use crate::error::text::age;
 use crate::message::Message;
 use crate::precompiled::Precompiled;
 use crate::source::expiry::is_expired_letter;
-use crate::tools::conditions::{fingerprint, time_of_death};
-use crate::tools::scope::Scope;
+use crate::tools::conditions::{Scope, fingerprint, time_of_death};
 
 /// A redrive or a purge that has found its dead letters, and has changed nothing yet.
 ///
@@ -148,7 +149,7 @@ impl Plan {
         Ok(if summary.done == planned.done {
             planned
         } else {
-            // The run takes all that the plan has not selected for kept.
+            // The run counts all that the plan has not selected as kept, also the expired ones.
             let expired = planned.expired.min(summary.kept);
             let kept = summary.kept - expired;
             Summary { ended_early, kept, expired, left_behind: planned.left_behind, ..summary }

@@ -1,20 +1,24 @@
-//! The commands that only look at dead letters.
+//! The commands that only read dead letters: `list`, `scan` and `breakdown`. A plan and a run in place also find theirs
+//! here.
+//!
+//! They browse through the backend, and leave each dead letter in its queue. The count at the start keeps a scan from
+//! following new dead letters forever.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::ops::ControlFlow;
+use std::time::SystemTime;
 
 use futures::FutureExt;
 
-use super::action::Action;
 use super::breakdown::{Breakdown, Tally};
-use super::by_age::ByAge;
-use super::filter::Verdict;
-use super::stock::Stock;
-use super::{DeadLetters, Location, Summary};
+use super::location::Depth;
+use super::{Action, DeadLetters, Location, Summary, Verdict};
 use crate::broker::backend::{Count, Part, Reach, StorageKey, Visitor};
 use crate::error::{ErrorKind, Result};
 use crate::message::Message;
 use crate::precompiled::Precompiled;
+use crate::source::DeadLetter;
 use crate::tools::conditions::time_of_death;
 
 /// A scan ends early after twice the counted dead letters, and this many more.
@@ -70,7 +74,7 @@ impl DeadLetters {
                 messages.push(message);
                 ControlFlow::Continue(())
             };
-            quiet.look(&self.find().await?, None, None, keep).await?;
+            quiet.browse(&self.find().await?, None, None, keep).await?;
             Ok(messages)
         })
     }
@@ -108,25 +112,27 @@ impl DeadLetters {
             Err(error) if error.kind() == ErrorKind::Refused => None,
             total => Some(total?),
         };
-        self.look(location, total, action, visit).await
+        self.browse(location, total, action, visit).await
     }
 
-    async fn look(
+    /// Visits the selected dead letters, newest first if that is set. `counted` is `None` if the queue was not counted.
+    async fn browse(
         &self,
         location: &Location,
-        counted: Option<Stock>,
+        counted: Option<Depth>,
         action: Option<Action>,
         mut visit: impl FnMut(Message, StorageKey) -> ControlFlow<()> + Send,
     ) -> Result<Summary> {
         if !self.is_newest_first {
-            return self.look_in_order(location, counted, action, &mut visit).await;
+            return self.browse_in_order(location, counted, action, &mut visit).await;
         }
         let mut newest = ByAge::newest(self.limit);
         let mut keep = |message: Message, key| {
             newest.add(&message, (message.clone(), key));
             ControlFlow::Continue(())
         };
-        let all = self.clone().limit(usize::MAX).look_in_order(location, counted, action, &mut keep).await?;
+        let all =
+            self.clone().limit(usize::MAX).browse_in_order(location, counted, action, &mut keep).await?;
         let mut done = 0;
         for (message, key) in newest.finish() {
             done += 1;
@@ -137,17 +143,18 @@ impl DeadLetters {
         Ok(Summary { done, kept: all.kept + all.done - done, ..all })
     }
 
-    async fn look_in_order(
+    /// Visits the selected dead letters in the order in which the broker shows them.
+    async fn browse_in_order(
         &self,
         location: &Location,
-        counted: Option<Stock>,
+        counted: Option<Depth>,
         action: Option<Action>,
         visit: &mut (dyn FnMut(Message, StorageKey) -> ControlFlow<()> + Send),
     ) -> Result<Summary> {
-        let stock = counted.unwrap_or_default();
-        let total = stock.known;
+        let depth = counted.unwrap_or_default();
+        let total = depth.known;
         let selector = self.selector(location, action);
-        let mut summary = stock.summary();
+        let mut summary = depth.summary();
         let mut new_in_a_row = 0;
         let mut is_satisfied = self.limit == 0;
         let mut bytes = 0_usize;
@@ -161,7 +168,7 @@ impl DeadLetters {
                     return ControlFlow::Continue(());
                 }
                 new_in_a_row = if is_new { new_in_a_row + 1 } else { 0 };
-                if stock.lags && (1..NEW_IN_A_ROW).contains(&new_in_a_row) {
+                if depth.lags && (1..NEW_IN_A_ROW).contains(&new_in_a_row) {
                     return ControlFlow::Continue(());
                 }
                 if is_new || summary.seen() >= total.saturating_mul(2).saturating_add(UNCOUNTED) {
@@ -180,14 +187,14 @@ impl DeadLetters {
                 }
                 Verdict::Kept => summary.kept += 1,
                 Verdict::Expired => summary.expired += 1,
-                Verdict::Foreign | Verdict::Neighbour => summary.foreign += 1,
+                Verdict::Foreign | Verdict::OtherQueue => summary.foreign += 1,
             }
             summary.total = summary.total.max(summary.seen());
             (self.on_progress)(&summary);
             if self.sample.is_some_and(|count| summary.seen() >= count as u64 || bytes >= SAMPLE_BYTES) {
                 summary.is_sample = summary.seen() < total;
                 // Only an exact count shows that the sample was the whole queue.
-                if !summary.is_sample && (counted.is_none() || stock.lags) {
+                if !summary.is_sample && (counted.is_none() || depth.lags) {
                     summary.is_sample = true;
                     summary.counted = Count::Unknown;
                 }
@@ -219,6 +226,32 @@ impl DeadLetters {
         if has_given_up {
             return Ok(Summary { ended_early: true, counted: Count::Unknown, ..summary });
         }
-        self.conclude(location, stock, summary, summary.seen()).await
+        self.conclude(location, depth, summary, summary.seen()).await
+    }
+}
+
+/// Keeps a value for each of the `limit` newest dead letters of a scan, which can have any order. Their times have whole
+/// seconds, so their order in the scan breaks ties.
+pub(super) struct ByAge<T> {
+    kept: BTreeMap<(Option<SystemTime>, u64), T>,
+    seen: u64,
+    limit: usize,
+}
+
+impl<T> ByAge<T> {
+    pub(super) fn newest(limit: usize) -> Self {
+        Self { kept: BTreeMap::new(), seen: 0, limit }
+    }
+
+    pub(super) fn add(&mut self, message: &Message, value: T) {
+        self.seen += 1;
+        self.kept.insert((DeadLetter::of(message).map(|letter| letter.at), self.seen), value);
+        if self.kept.len() > self.limit {
+            self.kept.pop_first();
+        }
+    }
+
+    pub(super) fn finish(self) -> impl Iterator<Item = T> {
+        self.kept.into_values().rev()
     }
 }

@@ -1,20 +1,22 @@
-//! Turns the counts of queues into gauges.
+//! Turns the counts of queues into gauges, for Prometheus or the `metrics` facade. Users' alerts depend on their names
+//! and labels.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::monitor::{Board, Monitor, Patience};
+use super::monitor::{Freshness, Monitor, Snapshot};
 use super::{Count, Counts, Overview, QueueStatus};
 use crate::broker::backend::Remark;
 use crate::precompiled::Precompiled;
 
-/// The scrapes within 5 s share one count. Each waits for half of the usual time limit of Prometheus.
-const PATIENCE: Patience = Patience { pause: Duration::from_secs(5), wait: Duration::from_secs(5) };
+/// The scrapes within 5 s share one count. Each waits for half of Prometheus's default scrape timeout.
+const FRESHNESS: Freshness = Freshness { max_age: Duration::from_secs(5), timeout: Duration::from_secs(5) };
 
 /// The name and the description of a gauge.
 type Gauge = (&'static str, &'static str);
 
+/// Reads the value of a gauge. `None` leaves the gauge out.
 type Value = fn(&Counts) -> Option<f64>;
 
 const BROKER_UP: Gauge =
@@ -84,7 +86,7 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
 ///
 /// | name | value |
 /// |---|---|
-/// | `windlass_broker_up` | 1 if the broker has answered the last count |
+/// | `windlass_broker_up` | 1 if the broker has responded to the last count |
 /// | `windlass_queue_up` | 1 if the queue could be counted; otherwise, the log has the reason |
 /// | `windlass_queue_ready_messages` | [`Counts::ready`] |
 /// | `windlass_queue_delayed_messages` | [`Counts::delayed`] |
@@ -100,7 +102,7 @@ const OF_COUNTS: [(Gauge, Value); 9] = [
 /// | `windlass_queue_accuracy` | 1, with the [`accuracy`](Count::accuracy) for each `state`: `ready`, `delayed`, `in_flight` and `dead` |
 ///
 /// Each has the label `system`, such as `redis`. Those of a queue also have `queue`, and `group` unless it is the default one.
-/// A number that is unknown is left out, and so are all counts while the broker does not answer. They are never 0 instead.
+/// A number that is unknown is left out, and so are all counts while the broker does not respond. They are never 0 instead.
 ///
 /// However often it is asked, this counts at most every 5 s, and keeps the broker busy for at most a fifth of the time.
 #[derive(Clone)]
@@ -185,17 +187,17 @@ impl QueueMetrics {
 
     async fn samples(&self) -> Vec<Sample> {
         let system = self.0.overview.broker.system();
-        self.0.read(PATIENCE, |board, now| samples(system, board, now)).await
+        self.0.read(FRESHNESS, |snapshot, now| samples(system, snapshot, now)).await
     }
 }
 
 /// Returns the samples of each gauge together, as the format demands.
-fn samples(system: &str, board: &Board, now: Instant) -> Vec<Sample> {
-    let is_up = board.is_up(now);
+fn samples(system: &str, snapshot: &Snapshot, now: Instant) -> Vec<Sample> {
+    let is_up = snapshot.is_up(now);
     let mut samples =
         vec![Sample { gauge: BROKER_UP, labels: vec![("system", system.to_owned())], value: is_up.into() }];
     if is_up {
-        samples.extend(board.queues.iter().flat_map(|status| samples_of_queue(system, status)));
+        samples.extend(snapshot.queues.iter().flat_map(|status| samples_of_queue(system, status)));
     }
     samples.sort_by_key(|sample| sample.gauge);
     samples

@@ -1,4 +1,7 @@
-//! Counts the queues while a page or a scrape asks for them. All callers share one count, which bounds the load on the broker.
+//! Counts the queues while a dashboard page or a scrape asks for them.
+//!
+//! All callers share one count, which bounds the load on the broker. It runs as a task, so it goes on when a caller stops
+//! waiting. Nothing is counted while nobody asks.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,40 +21,45 @@ use crate::source::Health;
 /// The shortest pause between two counts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The shortest time after which the broker counts as silent.
+/// The shortest time without a result after which the broker counts as unresponsive. It is also the wait for the first
+/// count.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// The needs of a caller.
+/// How recent a caller needs the counts to be.
 #[derive(Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct Freshness {
     /// The time for which a count is fresh enough.
-    pub(crate) pause: Duration,
+    pub(crate) max_age: Duration,
     /// The time for which the caller waits for a new count. After that, it gets the last one.
-    pub(crate) wait: Duration,
+    pub(crate) timeout: Duration,
 }
 
 pub(crate) struct Monitor {
     pub(super) overview: Overview,
     pub(crate) clock: Arc<dyn Clock>,
-    board: watch::Sender<Board>,
+    /// The shared state. [`Snapshot::begin`] runs under its lock, so only one count runs at a time.
+    snapshot: watch::Sender<Snapshot>,
+    /// The task of the last count. Dropping the monitor aborts it.
     counting: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 /// The latest knowledge about the queues. It keeps the queues of the last successful count.
 #[derive(Default)]
-pub(crate) struct Board {
+pub(crate) struct Snapshot {
     pub(crate) queues: Vec<QueueStatus>,
     /// The reason why the last count has failed as a whole.
     failure: Option<Error>,
     /// The result of the last ping. Only a broker with a management API gets one, because either can fail alone.
     broker_responds: Option<bool>,
-    /// The end of the last successful count, and the time that it took.
+    /// The end of the last successful count.
     pub(crate) counted_at: Option<Instant>,
+    /// The time that it took, smoothed so that one slow count does not cause a long pause.
     took: Duration,
     /// The start of the count that runs.
     started_at: Option<Instant>,
     /// The end of the last count, and the shortest pause after it.
     ended: Option<(Instant, Duration)>,
+    /// The history of the sums of all queues.
     pub(crate) totals: History,
     histories: Histories,
 }
@@ -61,38 +69,44 @@ impl Monitor {
         Self {
             clock: overview.broker.clock(),
             overview,
-            board: watch::Sender::default(),
+            snapshot: watch::Sender::default(),
             counting: Mutex::default(),
         }
     }
 
-    /// Starts a count if one is due, waits for it, and passes the board and the time to `read`.
-    pub(crate) async fn read<T>(&self, patience: Patience, read: impl FnOnce(&Board, Instant) -> T) -> T {
+    /// Starts a count if one is due, waits for it, and passes the snapshot and the time to `read`.
+    ///
+    /// `read` runs under the lock of the snapshot, so it must not block.
+    pub(crate) async fn read<T>(
+        &self,
+        freshness: Freshness,
+        read: impl FnOnce(&Snapshot, Instant) -> T,
+    ) -> T {
         let now = self.clock.now();
-        if self.board.send_if_modified(|board| board.begin(now, patience.pause)) {
-            let (overview, board, clock) =
-                (self.overview.clone(), self.board.clone(), Arc::clone(&self.clock));
+        if self.snapshot.send_if_modified(|snapshot| snapshot.begin(now, freshness.max_age)) {
+            let (overview, snapshot, clock) =
+                (self.overview.clone(), self.snapshot.clone(), Arc::clone(&self.clock));
             let count = tokio::spawn(async move {
-                let (queues, ()) = tokio::join!(overview.read(), ping(&overview.broker, &board));
-                board.send_modify(|board| board.end(queues, clock.now()));
+                let (queues, ()) = tokio::join!(overview.read(), ping(&overview.broker, &snapshot));
+                snapshot.send_modify(|snapshot| snapshot.end(queues, clock.now()));
             });
             *self.counting.lock() = Some(AbortOnDropHandle::new(count));
         }
-        let (mut board, is_first) = (self.board.subscribe(), self.board.borrow().ended.is_none());
-        let counted = async { board.wait_for(|board| board.started_at.is_none()).await.is_ok() };
-        within(&*self.clock, if is_first { SILENCE } else { patience.wait }, counted).await;
-        read(&self.board.borrow(), self.clock.now())
+        let (mut snapshot, is_first) = (self.snapshot.subscribe(), self.snapshot.borrow().ended.is_none());
+        let counted = async { snapshot.wait_for(|snapshot| snapshot.started_at.is_none()).await.is_ok() };
+        within(&*self.clock, if is_first { SILENCE } else { freshness.timeout }, counted).await;
+        read(&self.snapshot.borrow(), self.clock.now())
     }
 }
 
-async fn ping(broker: &Broker, board: &watch::Sender<Board>) {
+async fn ping(broker: &Broker, snapshot: &watch::Sender<Snapshot>) {
     if broker.has_catalog() {
         let responds = broker.health().await == Health::Ready;
-        board.send_modify(|board| board.broker_responds = Some(responds));
+        snapshot.send_modify(|snapshot| snapshot.broker_responds = Some(responds));
     }
 }
 
-impl Board {
+impl Snapshot {
     /// Returns true if the caller must count now.
     fn begin(&mut self, now: Instant, wanted: Duration) -> bool {
         let is_due = self.started_at.is_none()
@@ -101,6 +115,7 @@ impl Board {
         is_due
     }
 
+    /// Records the result of a count, and logs the errors and remarks that are new.
     fn end(&mut self, queues: Result<Vec<QueueStatus>>, now: Instant) {
         let (took, known) =
             (self.started_at.take().map(|start| now - start).unwrap_or_default(), self.errors());
@@ -108,7 +123,7 @@ impl Board {
             Ok(mut queues) => {
                 self.histories.record(&mut queues, now);
                 // A server that hangs lets each queue wait in vain.
-                let is_silent = |status: &QueueStatus| status.counts.as_ref().is_err_and(is_no_answer);
+                let is_silent = |status: &QueueStatus| status.counts.as_ref().is_err_and(is_no_reply);
                 self.failure = queues
                     .first()
                     .filter(|_| queues.iter().all(is_silent))
@@ -128,6 +143,7 @@ impl Board {
             }
         }
         // A count that spans an outage says nothing about the load that counting causes. One that has timed out does.
+        // A pause of four times the count keeps the broker busy for at most a fifth of the time.
         let pause = match &self.failure {
             Some(error) if error.kind() != ErrorKind::Timeout => PAUSE,
             _ => took.min(self.took * 2 + PAUSE) * 4,
@@ -171,7 +187,7 @@ impl Board {
         own.reduce(Counts::plus)
     }
 
-    /// Returns the time for which the running count has had no answer, if that is too long.
+    /// Returns the time for which the running count has had no reply, if that is too long.
     fn silence(&self, now: Instant) -> Option<Duration> {
         self.started_at.map(|start| now - start).filter(|silence| *silence >= SILENCE.max(self.took * 3))
     }
@@ -189,8 +205,8 @@ pub(crate) struct Fault {
 }
 
 #[cfg(feature = "dashboard")]
-impl Board {
-    /// Returns the sign that the broker itself is unreachable.
+impl Snapshot {
+    /// Returns a description of the outage, if the broker itself is unreachable.
     pub(crate) fn outage(&self, now: Instant) -> Option<String> {
         let is_unreachable = |error: &&Error| {
             matches!(
@@ -246,7 +262,7 @@ fn remark(status: &QueueStatus) -> Option<(&str, String)> {
     Some((&status.queue, status.remark()?))
 }
 
-fn is_no_answer(error: &Error) -> bool {
+fn is_no_reply(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::Timeout | ErrorKind::Unauthorized | ErrorKind::Closed | ErrorKind::Other

@@ -1,15 +1,28 @@
 //! Drives one run. Whenever all tasks wait, it opens a gate, moves the clock, or waits for real I/O.
+//!
+//! There are two clocks. That of the broker is controlled, and jumps over delays. The real one bounds the waits for I/O
+//! and the whole run.
 
+use std::any::Any;
 use std::fmt::Write as _;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use super::gates;
-use super::instance::{Condition, Instance, Starting, Threads};
-use super::random::Random;
-use super::world::{InstanceId, State, World};
-use crate::broker::Broker;
-use crate::clock::{Clock, SystemClock, after};
+use futures::FutureExt;
+use futures::task::AtomicWaker;
+use parking_lot::{Condvar, Mutex};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::yield_now;
+
+use super::calls::Gated;
+use super::{Caller, InstanceId, State, World, gates};
+use crate::clock::{Clock, SystemClock, after, within};
+use crate::testing::crash_test::random::Random;
+use crate::testing::crash_test::{Condition, Service, Starting};
 
 /// The time without traffic, on the clock of the broker, after which a run with empty queues ends.
 const QUIET: Duration = Duration::from_secs(5);
@@ -17,7 +30,7 @@ const QUIET: Duration = Duration::from_secs(5);
 /// The real time for which one instance waits for I/O before the other one does.
 const IO_SLICE: Duration = Duration::from_millis(1);
 
-/// The real time without any step after which the clock jumps, so that the time limits of a hanging call end.
+/// The real time without any step after which the clock jumps, so that the timeouts of a hanging call end.
 const HANG: Duration = Duration::from_secs(1);
 
 /// The largest jump of the clock.
@@ -26,18 +39,19 @@ const LONGEST_JUMP: Duration = Duration::from_secs(86_400);
 /// The number of jumps of the clock after which held calls continue. The second instance may be waiting for them.
 const MAX_JUMPS_IN_HOLD: u32 = 50;
 
-/// The user's functions, with the state of this run.
-pub(super) struct Service {
-    pub(super) start: Box<dyn Fn(Broker) -> Starting + Send>,
-    pub(super) until: Option<Box<dyn Fn() -> Condition + Send>>,
-}
+/// The real time after which the other instance gets its turn, although tasks still run.
+const LONGEST_TURN: Duration = Duration::from_millis(200);
 
-enum Move {
+/// The thing to do when all tasks wait.
+enum Step {
+    /// Opens the gate with this index.
     Open(usize),
+    /// Moves the clock of the broker ahead.
     Jump,
     WaitForIo,
     /// Waits for I/O while nothing else can happen, and lets the clock follow the real time.
     Stall,
+    /// Lets the held calls continue, because the second instance makes no progress without them.
     EndHolds,
     /// All queues are empty, and no call runs.
     Finish,
@@ -78,21 +92,21 @@ impl Scheduler {
                 self.world.restart();
                 continue;
             }
-            let next = self.next_move();
+            let next = self.next_step();
             let restart = self.world.lock().restart.due;
-            if let (Move::Jump | Move::Finish, Some(restart)) = (&next, restart) {
+            if let (Step::Jump | Step::Finish, Some(restart)) = (&next, restart) {
                 self.world.clock.step(restart);
                 continue;
             }
             match next {
-                Move::Finish if self.is_finished()? => return Ok(()),
+                Step::Finish if self.is_finished()? => return Ok(()),
                 _ if SystemClock.now() >= deadline => return Err(self.explain_timeout()),
-                Move::Finish => {}
-                Move::Open(place) => gates::open(&self.world, place),
-                Move::Jump => self.jump(),
-                Move::WaitForIo => self.wait_for_io(),
-                Move::Stall => self.stall(),
-                Move::EndHolds => self.world.lock().holds.clear(),
+                Step::Finish => {}
+                Step::Open(index) => gates::open(&self.world, index),
+                Step::Jump => self.jump(),
+                Step::WaitForIo => self.wait_for_io(),
+                Step::Stall => self.stall(),
+                Step::EndHolds => self.world.lock().holds.clear(),
             }
         }
     }
@@ -149,18 +163,18 @@ impl Scheduler {
         Ok(())
     }
 
-    fn next_move(&mut self) -> Move {
+    fn next_step(&mut self) -> Step {
         let (mut state, now) = (self.world.lock(), SystemClock.now());
         // Replies come first, so that the choice among the gates does not depend on their speed.
         if state.trace.has_io
             && !state.gates.is_empty()
             && state.waiting_calls().any(|call| !call.is_overdue(now))
         {
-            return Move::WaitForIo;
+            return Step::WaitForIo;
         }
         let free = state.free_gates();
-        if let Some(place) = self.random.as_mut().map_or(free.first(), |random| random.choose(&free)) {
-            return Move::Open(*place);
+        if let Some(index) = self.random.as_mut().map_or(free.first(), |random| random.choose(&free)) {
+            return Step::Open(*index);
         }
         let is_sleeping = state.calls.values().any(|call| !call.sleeps.is_empty());
         let is_waiting = state.waiting_calls().next().is_some();
@@ -168,21 +182,21 @@ impl Scheduler {
             // The second instance can need time, as for a batch. If it only waits, it needs a lock of the held call.
             self.jumps_in_hold += 1;
             if self.jumps_in_hold <= MAX_JUMPS_IN_HOLD && (is_sleeping || !is_waiting) {
-                return Move::Jump;
+                return Step::Jump;
             }
             self.jumps_in_hold = 0;
-            return Move::EndHolds;
+            return Step::EndHolds;
         }
         self.jumps_in_hold = 0;
         if is_waiting && !is_sleeping {
             state.trace.has_io = true;
-            Move::Stall
+            Step::Stall
         } else if state.trace.has_io && state.waiting_calls().any(|call| !call.is_overdue(now)) {
-            Move::WaitForIo
+            Step::WaitForIo
         } else if is_sleeping || self.unfinished(&state).next().is_some() {
-            Move::Jump
+            Step::Jump
         } else {
-            Move::Finish
+            Step::Finish
         }
     }
 
@@ -198,7 +212,7 @@ impl Scheduler {
     /// Moves the clock to its next deadline, or further if no message has moved for long.
     ///
     /// Consumers have periodic timers, so a delay of a day would take many thousands of steps. Such timers and delays may
-    /// end late. The sleep of a call may not, because the call could then exceed its time limit.
+    /// end late. The sleep of a call may not, because the call could then exceed its timeout.
     fn jump(&mut self) {
         let (clock, state) = (&self.world.clock, self.world.lock());
         let now = clock.now();
@@ -288,5 +302,147 @@ fn explain_start(instance: InstanceId, error: &str) -> String {
         )
     } else {
         format!("The start function has failed: {error}")
+    }
+}
+
+/// One process of the service. It has its own runtime, because only the end of a runtime stops every task that a handler
+/// spawns.
+///
+/// Its tasks run only during [`run_until_idle`](Self::run_until_idle) and [`wait`](Self::wait).
+struct Instance {
+    id: InstanceId,
+    runtime: Runtime,
+    idle: Arc<Idle>,
+    local: Local,
+}
+
+impl Instance {
+    fn start(
+        world: &Arc<World>,
+        id: InstanceId,
+        threads: &Arc<Threads>,
+        starting: Starting,
+    ) -> Result<Self, String> {
+        let idle = Arc::<Idle>::default();
+        // The waker in `idle` refers to the runtime, so a strong reference would keep its files open forever.
+        let (parked, spawning, ending) = (Arc::downgrade(&idle), Arc::clone(threads), Arc::clone(threads));
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .on_thread_park(move || {
+                if let Some(idle) = parked.upgrade() {
+                    idle.is_idle.store(true, Ordering::SeqCst);
+                    idle.waker.wake();
+                }
+            })
+            // Unlike `on_thread_start`, this runs before the thread exists, so no crash can miss it.
+            .thread_name_fn(move || {
+                format!("windlass-crash-test-{}", spawning.spawned.fetch_add(1, Ordering::SeqCst))
+            })
+            .on_thread_stop(move || {
+                *ending.ended.lock() += 1;
+                ending.changed.notify_all();
+            })
+            .build()
+            .map_err(|error| format!("The runtime for the service could not be created: {error}"))?;
+        world.begin_call(&mut world.lock(), id, Caller::Start, &[]);
+        let starting = Some(Gated::new(world, None, starting));
+        let local =
+            Local { world: Arc::clone(world), starting, started: None, condition: None, verdict: None };
+        Ok(Self { id, runtime, idle, local })
+    }
+
+    /// Runs the tasks until they all wait.
+    fn run_until_idle(&mut self) {
+        let idle = Arc::clone(&self.idle);
+        self.run(LONGEST_TURN, async move {
+            // The runtime polls its sockets and timers after a yield.
+            yield_now().await;
+            idle.is_idle.store(false, Ordering::SeqCst);
+            poll_fn(|context| {
+                idle.waker.register(context.waker());
+                if idle.is_idle.load(Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        });
+    }
+
+    /// Runs the tasks until a call has moved, for at most `limit` of real time.
+    fn wait(&mut self, limit: Duration) {
+        let world = Arc::clone(&self.local.world);
+        self.run(limit, world.moved.notified());
+    }
+
+    fn run(&mut self, limit: Duration, stop: impl Future<Output = ()>) {
+        let (id, local, mut stop) = (self.id, &mut self.local, pin!(stop));
+        local.world.lock().current.instance = id;
+        let running = poll_fn(|context| {
+            local.poll(id, context);
+            stop.as_mut().poll(context)
+        });
+        self.runtime.block_on(within(&SystemClock, limit, running));
+    }
+
+    /// Drops all tasks. The generation has ended before, so their destructors reach neither the broker nor a point.
+    fn kill(self) {
+        let Self { id, runtime, local, .. } = self;
+        local.world.lock().current.instance = id;
+        {
+            let _entered = runtime.enter();
+            drop(local);
+        }
+        // A thread of this instance can wait for a lock of the other one, so `Threads` waits when both are gone.
+        runtime.shutdown_background();
+    }
+}
+
+/// The futures that are no tasks, so that they need not be `Send`.
+struct Local {
+    world: Arc<World>,
+    starting: Option<Gated<Starting>>,
+    /// The result of the start function, which keeps the service alive.
+    started: Option<Result<Box<dyn Any>, String>>,
+    /// The check of `CrashTest::until` that runs, and the result of the last one.
+    condition: Option<Condition>,
+    verdict: Option<Result<bool, String>>,
+}
+
+impl Local {
+    fn poll(&mut self, id: InstanceId, context: &mut Context<'_>) {
+        if let Some(Poll::Ready(started)) =
+            self.starting.as_mut().map(|starting| starting.poll_unpin(context))
+        {
+            (self.starting, self.started) = (None, Some(started));
+            self.world.complete_start(&mut self.world.lock(), id);
+        }
+        if let Some(condition) = &mut self.condition
+            && let Poll::Ready(verdict) =
+                self.world.running(|current| current.is_condition = true, || condition.poll_unpin(context))
+        {
+            (self.condition, self.verdict) = (None, Some(verdict));
+            self.world.moved.notify_waiters();
+        }
+    }
+}
+
+/// Set when the runtime has no task to run.
+#[derive(Default)]
+struct Idle {
+    is_idle: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// Counts the threads of `spawn_blocking` of all instances. A crash cannot stop them, so it waits for them.
+#[derive(Default)]
+struct Threads {
+    spawned: AtomicUsize,
+    ended: Mutex<usize>,
+    changed: Condvar,
+}
+
+impl Threads {
+    /// Returns false if a thread still runs after `limit`.
+    fn wait_for_end(&self, limit: Duration) -> bool {
+        let is_running = |ended: &mut usize| *ended < self.spawned.load(Ordering::SeqCst);
+        !self.changed.wait_while_for(&mut self.ended.lock(), is_running, limit).timed_out()
     }
 }
