@@ -11,7 +11,7 @@ use tokio_postgres::Row;
 use crate::clock::after;
 
 /// The time after which a fetch starts at the beginning again, for messages that others have returned.
-const LIFETIME: Duration = Duration::from_secs(1);
+const BOOKMARK_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The `due_at` of a row as text, and its number.
 pub(super) type Position = (String, i64);
@@ -34,7 +34,7 @@ impl Bookmark {
 
     pub(super) fn advance(&self, position: Position, now: Instant) {
         let mut mark = self.lock();
-        *mark = Some((position, mark.as_ref().map_or(after(now, LIFETIME), |(_, end)| *end)));
+        *mark = Some((position, mark.as_ref().map_or(after(now, BOOKMARK_LIFETIME), |(_, end)| *end)));
     }
 
     pub(super) fn clear(&self) {

@@ -31,7 +31,7 @@ impl Watchers {
     }
 
     pub(super) fn join(self: &Arc<Self>, queue: &str) -> Member {
-        let (waiter, state) = (self.server.waiters.add(queue), Mutex::new(State::Unused));
+        let (waiter, state) = (self.server.waiters.add(queue), Mutex::new(Membership::Unused));
         Member { watchers: Arc::clone(self), queue: queue.to_owned(), waiter, state }
     }
 
@@ -51,10 +51,10 @@ pub(super) struct Member {
     watchers: Arc<Watchers>,
     queue: String,
     waiter: Arc<Waiter>,
-    state: Mutex<State>,
+    state: Mutex<Membership>,
 }
 
-enum State {
+enum Membership {
     /// The first call chooses the watcher, because a source can move to another runtime after it was opened.
     Unused,
     Joined(Arc<Watcher>),
@@ -65,14 +65,14 @@ impl Member {
     fn watcher(&self) -> Result<Arc<Watcher>> {
         let mut state = self.state.lock();
         match &*state {
-            State::Unused => {
+            Membership::Unused => {
                 let watcher = self.watchers.of_this_runtime();
                 watcher.pool.add_source();
-                *state = State::Joined(Arc::clone(&watcher));
+                *state = Membership::Joined(Arc::clone(&watcher));
                 Ok(watcher)
             }
-            State::Joined(watcher) => Ok(Arc::clone(watcher)),
-            State::Left => Err(closed()),
+            Membership::Joined(watcher) => Ok(Arc::clone(watcher)),
+            Membership::Left => Err(closed()),
         }
     }
 
@@ -119,8 +119,8 @@ impl Member {
     /// Returns a connection that the other sources do not need.
     fn leave(&self) -> Option<Connection> {
         self.watchers.server.waiters.remove(&self.queue, &self.waiter);
-        let state = replace(&mut *self.state.lock(), State::Left);
-        if let State::Joined(watcher) = state { watcher.pool.remove_source() } else { None }
+        let state = replace(&mut *self.state.lock(), Membership::Left);
+        if let Membership::Joined(watcher) = state { watcher.pool.remove_source() } else { None }
     }
 }
 

@@ -23,15 +23,15 @@ use crate::clock::{Clock, SystemClock, after};
 use crate::drivers::shared::publishing::batcher::{Batcher, Item, Limits, Outlet};
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
-const OPERATION: &str = "publish once";
+const PUBLISH_ONCE: &str = "publish once";
 
 /// Returns true for each message that is new, in their order.
-const PUBLISH: &str = "
+const INSERT_ONCE: &str = "
 SELECT windlass.publish_once(queue, key, window_seconds, body, id, properties, delay_seconds)
 FROM unnest($1, $2, $3, $4, $5, $6, $7) AS message (queue, key, window_seconds, body, id, properties, delay_seconds)";
 
 /// The pauses while another transaction has the key.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
+const LOCKED_KEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
 
 /// The number of calls after which a publisher deletes the expired keys.
 const CALLS_PER_SWEEP: u32 = 256;
@@ -90,7 +90,7 @@ pub(super) async fn remove_expired_keys(connection: &Connection) {
 
 impl OncePublisher {
     pub(super) fn new(server: &Arc<Server>, publisher: Publisher) -> Self {
-        let connection = Arc::new(Connection::new(server, OPERATION, Profile::new(LIMIT)));
+        let connection = Arc::new(Connection::new(server, PUBLISH_ONCE, Profile::new(LIMIT)));
         let profile = publisher.profile.clone().without_lock_waits();
         let limit = profile.limit;
         let outlet = OnceOutlet { connection: Arc::clone(&connection), profile, publisher };
@@ -110,7 +110,7 @@ impl OncePublisher {
                 return Err(error);
             }
             tries += 1;
-            SystemClock.sleep(PAUSES.delay(tries, 0)).await;
+            SystemClock.sleep(LOCKED_KEY_BACKOFF.delay(tries, 0)).await;
         }
         if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
             remove_expired_keys(&self.connection).await;
@@ -147,15 +147,15 @@ impl Outlet for OnceOutlet {
             (&properties as _, Type::TEXT_ARRAY),
             (&delays as _, Type::FLOAT8_ARRAY),
         ];
-        let published = Box::pin(session.run_frequent(OPERATION, &self.profile, PUBLISH, &values)).await;
+        let published = Box::pin(session.run_frequent(PUBLISH_ONCE, &self.profile, INSERT_ONCE, &values)).await;
         let published = published.map_err(|error| match is_missing(&error) {
             true => Error::new(ErrorKind::Unroutable, "publish"),
             false => error,
         })?;
-        confirm(OPERATION, session)?;
+        confirm(PUBLISH_ONCE, session)?;
         let mut ready = BTreeSet::new();
         for (new, result) in rows.iter().zip(&published) {
-            let is_new = result.try_get(0).map_err(|error| classify(OPERATION, error))?;
+            let is_new = result.try_get(0).map_err(|error| classify(PUBLISH_ONCE, error))?;
             new.is_new.store(is_new, Ordering::Relaxed);
             ready.extend((is_new && new.row.delay.is_zero()).then_some(&*new.row.queue));
         }
@@ -169,7 +169,7 @@ impl Outlet for OnceOutlet {
     }
 
     fn abandon(&self, session: &Arc<Session>) {
-        self.connection.abandon(OPERATION, Arc::clone(session));
+        self.connection.abandon(PUBLISH_ONCE, Arc::clone(session));
     }
 }
 

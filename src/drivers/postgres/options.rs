@@ -81,7 +81,7 @@ impl Options {
         let options = Self {
             source_connections,
             security: Security::read(&parameters, endpoint.tls.clone())?,
-            hosts: hosts::read(&parameters)?,
+            hosts: hosts::read_hosts(&parameters)?,
             passfile: passfile.filter(|_| config.get_password().is_none()),
             config,
             endpoint,

@@ -24,11 +24,11 @@ pub(super) static POLLING: LazyLock<Profile> = LazyLock::new(|| Profile::new(LIM
 pub(super) struct Pool {
     server: Arc<Server>,
     limit: usize,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     sources: usize,
     connections: Vec<Arc<Connection>>,
 }
@@ -38,7 +38,7 @@ impl Pool {
         Self { server: Arc::clone(server), limit, state: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock()
     }
 

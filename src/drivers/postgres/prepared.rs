@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use futures::future::join;
 use parking_lot::{Mutex, MutexGuard};
-use tokio_postgres::{Client, Error, Row, Statement};
+use tokio_postgres::{Client, Row, Statement};
 
 use super::connection::Values;
 
@@ -22,7 +22,7 @@ impl Prepared {
         client: &Client,
         text: &'static str,
         values: &Values<'_>,
-    ) -> Result<Vec<Row>, Error> {
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
         let statement = self.lock().get(text).cloned();
         if let Some(statement) = statement {
             let rows =

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Mutex;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, LIMIT};
@@ -59,7 +58,7 @@ pub(super) struct Watcher {
     pub(super) pool: Pool,
     server: Arc<Server>,
     /// The waiting source that holds this lock watches for all.
-    duty: Mutex<Duty>,
+    duty: tokio::sync::Mutex<Duty>,
 }
 
 struct Duty {
@@ -74,7 +73,7 @@ struct Duty {
 impl Watcher {
     pub(super) fn new(server: &Arc<Server>, connections: usize) -> Arc<Self> {
         let (next_poll, lost_connections) = (SystemClock.now(), server.dialer.lost_connections());
-        let duty = Mutex::new(Duty { next_poll, polls: 0, lost_connections, listener: Weak::new() });
+        let duty = tokio::sync::Mutex::new(Duty { next_poll, polls: 0, lost_connections, listener: Weak::new() });
         Arc::new(Self { pool: Pool::new(server, connections), server: Arc::clone(server), duty })
     }
 

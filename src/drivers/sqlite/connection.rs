@@ -75,7 +75,7 @@ impl File {
             return Err(Failure::IsFolder);
         }
         if !matches!(mode, Mode::Memory | Mode::ReadOnly) {
-            mounts::check(options)?;
+            mounts::check_mount(options)?;
         }
         let flags = match mode {
             Mode::ReadOnly => OpenFlags::SQLITE_OPEN_READ_ONLY,

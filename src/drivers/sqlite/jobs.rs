@@ -43,13 +43,13 @@ pub(super) struct Job {
 /// The jobs that have not started. Each has a caller, who withdraws it when leaving. So their number is bounded.
 #[derive(Default)]
 pub(super) struct Jobs {
-    state: Mutex<State>,
+    state: Mutex<JobsState>,
     arrived: Condvar,
     lock_waits: Mutex<LockWaits>,
 }
 
 #[derive(Default)]
-struct State {
+struct JobsState {
     reads: BTreeMap<Ticket, Job>,
     writes: BTreeMap<Ticket, Job>,
     next_ticket: Ticket,
@@ -59,7 +59,7 @@ struct State {
     is_closed: bool,
 }
 
-impl State {
+impl JobsState {
     fn insert(&mut self, job: Job) {
         let jobs = if job.access == Access::Read { &mut self.reads } else { &mut self.writes };
         jobs.insert(job.ticket, job);
@@ -71,7 +71,7 @@ impl State {
 }
 
 impl Jobs {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, JobsState> {
         self.state.lock()
     }
 

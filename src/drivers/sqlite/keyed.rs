@@ -124,7 +124,7 @@ pub(super) async fn convert(database: &Database, queue: &str, max_per_key: Optio
     begun.await?;
     loop {
         let name = queue.to_owned();
-        if !database.run(CALL, move |transaction| conversion::step(transaction, &name)).await? {
+        if !database.run(CALL, move |transaction| conversion::conversion_step(transaction, &name)).await? {
             return Ok(());
         }
     }

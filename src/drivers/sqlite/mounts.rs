@@ -9,7 +9,7 @@ use crate::error::Escaped;
 
 /// The file systems that several machines can mount. Those do not share the index of the log, so they overwrite each
 /// other's commits: <https://www.sqlite.org/wal.html>.
-const NETWORK: [&str; 7] = ["ceph", "cifs", "fuse.gcsfuse", "fuse.sshfs", "nfs", "nfs4", "smb3"];
+const NETWORK_FILE_SYSTEMS: [&str; 7] = ["ceph", "cifs", "fuse.gcsfuse", "fuse.sshfs", "nfs", "nfs4", "smb3"];
 
 #[derive(Debug, PartialEq)]
 enum Mount {
@@ -22,12 +22,12 @@ enum Mount {
 }
 
 /// Checks the place of a file that is about to be opened for writing. The file need not exist.
-pub(super) fn check(Options { path, is_single_host, .. }: &Options) -> Outcome<()> {
+pub(super) fn check_mount(Options { path, is_single_host, .. }: &Options) -> Outcome<()> {
     // Only Linux has this list.
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let in_real_folder = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
     let real = path.canonicalize().ok().or_else(in_real_folder);
-    match find(&mounts, real.as_ref().unwrap_or(path)) {
+    match find_mount(&mounts, real.as_ref().unwrap_or(path)) {
         Mount::SingleFile => return Err(Failure::MountedAlone),
         Mount::Network if !is_single_host => return Err(Failure::OnNetwork),
         Mount::Host if !is_single_host => tracing::warn!(
@@ -40,14 +40,14 @@ pub(super) fn check(Options { path, is_single_host, .. }: &Options) -> Outcome<(
     Ok(())
 }
 
-fn find(mounts: &str, path: &Path) -> Mount {
+fn find_mount(mounts: &str, path: &Path) -> Mount {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
         Some((fields.next()?.replace("\\040", " "), fields.next()?))
     });
     match mounts.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| place.len()) {
         Some((place, _)) if path == Path::new(&place) => Mount::SingleFile,
-        Some((_, kind)) if NETWORK.contains(&kind) => Mount::Network,
+        Some((_, kind)) if NETWORK_FILE_SYSTEMS.contains(&kind) => Mount::Network,
         Some((_, "9p")) => Mount::Host,
         _ => Mount::Local,
     }
@@ -63,6 +63,6 @@ fn the_innermost_mount_of_a_file_decides() {
         ("/mnt/c/queue.db", Mount::Host),
         ("/mnt/my database.db", Mount::Local),
     ] {
-        assert_eq!(find(mounts, path.as_ref()), mount, "{path}");
+        assert_eq!(find_mount(mounts, path.as_ref()), mount, "{path}");
     }
 }

@@ -13,11 +13,11 @@ use super::jobs::Jobs;
 use crate::clock::after;
 use crate::error::Escaped;
 
-const QUICK: Duration = Duration::from_millis(1);
-const USUAL: Duration = Duration::from_millis(15);
+const QUICK_POLL: Duration = Duration::from_millis(1);
+const USUAL_POLL: Duration = Duration::from_millis(15);
 
 /// The time without a ring after which a file is quiet, and the time between its polls.
-const QUIET: Duration = Duration::from_secs(1);
+const QUIET_POLL: Duration = Duration::from_secs(1);
 
 pub(super) struct Polls {
     /// `None` until a source waits, and `Some(None)` if the system has no bell.
@@ -36,9 +36,9 @@ impl Polls {
     /// Returns the time of the next poll, unless the bell rings before.
     pub(super) fn next(&self) -> Instant {
         let interval = match self.bell {
-            Some(Some(_)) if self.polled_at > after(self.rung_at, QUIET) => QUIET,
-            Some(Some(_)) => self.polled_at.saturating_duration_since(self.busy_since).clamp(QUICK, USUAL),
-            _ => USUAL,
+            Some(Some(_)) if self.polled_at > after(self.rung_at, QUIET_POLL) => QUIET_POLL,
+            Some(Some(_)) => self.polled_at.saturating_duration_since(self.busy_since).clamp(QUICK_POLL, USUAL_POLL),
+            _ => USUAL_POLL,
         };
         after(self.polled_at, interval)
     }
@@ -49,7 +49,7 @@ impl Polls {
         let give_up = |error| tracing::debug!(target: LOG, error = %Escaped(error), "cannot watch the log; polling instead");
         let bell = self.bell.get_or_insert_with(|| Bell::new(log, Arc::clone(jobs)).map_err(give_up).ok());
         let has_rung = bell.as_ref().is_some_and(Bell::has_rung);
-        if has_rung && now > after(self.rung_at, 2 * USUAL) {
+        if has_rung && now > after(self.rung_at, 2 * USUAL_POLL) {
             self.busy_since = now;
         } else if now < next {
             return false;

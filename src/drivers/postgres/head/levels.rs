@@ -13,7 +13,7 @@ use crate::error::Result;
 const OPERATION: &str = "receive";
 
 /// Counts the entries that a fetch without these heads reads to find the priorities of the queue `$1`.
-const COUNT: &str = concat!(
+const COUNT_LEVEL_ENTRIES: &str = concat!(
     "WITH ",
     levels!(),
     "
@@ -24,7 +24,7 @@ SELECT
 );
 
 /// Surveys each priority from its position in `$2` and `$3`, or from its start if those are empty.
-const SURVEY: &str = concat!(
+const PROBE_LEVELS: &str = concat!(
     "
 SELECT surveyed.*, ARRAY(
     SELECT number FROM windlass.messages WHERE level = 255 AND number = ANY($4) ORDER BY number
@@ -62,7 +62,7 @@ impl LevelHeads {
         if let Some(earlier) = earlier {
             return earlier.advance(connection, queue, pace).await.map(|(heads, dead)| (Some(heads), dead));
         }
-        let rows = connection.query(OPERATION, COUNT, &[(&queue, Type::TEXT)]).await?;
+        let rows = connection.query(OPERATION, COUNT_LEVEL_ENTRIES, &[(&queue, Type::TEXT)]).await?;
         let entries = rows.first().map_or(Ok(0), entries_read).map_err(|error| classify(OPERATION, error))?;
         if entries < MANY {
             return Ok((None, 0));
@@ -81,7 +81,7 @@ impl LevelHeads {
             (&margin as _, Type::FLOAT8),
         ];
         let (mut heads, mut all_dead) = (Self::default(), 0_u32);
-        for row in connection.query(OPERATION, SURVEY, &values).await? {
+        for row in connection.query(OPERATION, PROBE_LEVELS, &values).await? {
             let (head, dead) = Head::read(&row).map_err(|error| classify(OPERATION, error))?;
             heads.times.push(head.position.0);
             heads.numbers.push(head.position.1);

@@ -11,7 +11,7 @@ use super::hosts::is_random;
 use super::parameters::Parameters;
 use crate::error::Result;
 use crate::network::KEEPALIVE;
-use crate::network::url::{Host, Url};
+use crate::network::url::{self, Url};
 
 pub(crate) const APPLICATION_NAME: &str = "windlass";
 
@@ -51,7 +51,7 @@ pub(crate) fn url_of(config: &Config) -> Url {
     };
     let mut url = Url::default();
     url.user = config.get_user().map(Into::into);
-    url.hosts = config.get_hosts().iter().map(|host| Host { name: name(host), port: None }).collect();
+    url.hosts = config.get_hosts().iter().map(|host| url::Host { name: name(host), port: None }).collect();
     url.parameters.extend(config.get_hostaddrs().iter().map(|ip| ("hostaddr".into(), ip.to_string())));
     url.parameters.extend(config.get_ports().iter().map(|port| ("port".into(), port.to_string())));
     url.parameters.extend(mode.map(|mode| ("sslmode".into(), mode.into())));

@@ -31,7 +31,7 @@ pub(crate) fn socket_folder(host: &str) -> Option<String> {
 }
 
 /// Returns the hosts in the order in which they are tried.
-pub(super) fn read(parameters: &Parameters) -> Result<Vec<Host>> {
+pub(super) fn read_hosts(parameters: &Parameters) -> Result<Vec<Host>> {
     let [names, ips, ports] = ["host", "hostaddr", "port"].map(|name| parameters.list(name));
     let count = names.len().max(ips.len()).max(1);
     if !names.is_empty() && !ips.is_empty() && names.len() != ips.len() {
@@ -44,7 +44,7 @@ pub(super) fn read(parameters: &Parameters) -> Result<Vec<Host>> {
     }
     let items =
         |index| [&names, &ips, &ports].map(|list| *list.get::<usize>(index).or(list.first()).unwrap_or(&""));
-    let mut hosts = (0..count).map(|index| host(parameters, items(index))).collect::<Result<Vec<_>>>()?;
+    let mut hosts = (0..count).map(|index| parse_host(parameters, items(index))).collect::<Result<Vec<_>>>()?;
     if is_random(parameters)? {
         fastrand::shuffle(&mut hosts);
     }
@@ -55,7 +55,7 @@ pub(super) fn is_random(parameters: &Parameters) -> Result<bool> {
     Ok(parameters.choice("load_balance_hosts", &[("random", true), ("disable", false)])?.unwrap_or(true))
 }
 
-fn host(parameters: &Parameters, [name, ip, port]: [&str; 3]) -> Result<Host> {
+fn parse_host(parameters: &Parameters, [name, ip, port]: [&str; 3]) -> Result<Host> {
     let port = match port {
         "" => PORT,
         _ => port.parse().map_err(|_| parameters.refuse("port", "`port` must be a number up to 65535"))?,
@@ -64,7 +64,7 @@ fn host(parameters: &Parameters, [name, ip, port]: [&str; 3]) -> Result<Host> {
         return Err(parameters.refuse("hostaddr", "`hostaddr` must be an IP address"));
     }
     let Address { name, port } = match (name, ip) {
-        ("", "") => Address { name: local(port).to_owned(), port },
+        ("", "") => Address { name: default_host(port).to_owned(), port },
         ("", _) => Address { name: ip.to_owned(), port },
         _ if is_socket(name) => Address { name: name.to_owned(), port },
         _ => url::Host::parse(name)?.address(port),
@@ -74,7 +74,7 @@ fn host(parameters: &Parameters, [name, ip, port]: [&str; 3]) -> Result<Host> {
 }
 
 /// Returns the default host.
-fn local(port: u16) -> &'static str {
+fn default_host(port: u16) -> &'static str {
     let has_socket = |folder: &&str| Path::new(&format!("{folder}/.s.PGSQL.{port}")).exists();
     SOCKET_FOLDERS.into_iter().find(has_socket).unwrap_or("localhost")
 }

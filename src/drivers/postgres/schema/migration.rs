@@ -39,12 +39,12 @@ pub(in crate::drivers::postgres) async fn migrate(
     let lock_wait = lock_wait.min(HOUR);
     // Each of six tries waits three times.
     let connection = Connection::new(server, MIGRATE, Profile::new(Duration::from_secs(60) + lock_wait * 19));
-    let migration = run(&connection, lock_wait).await;
+    let migration = migrate_on(&connection, lock_wait).await;
     connection.close().await;
     migration
 }
 
-async fn run(connection: &Connection, lock_wait: Duration) -> Result<Migration> {
+async fn migrate_on(connection: &Connection, lock_wait: Duration) -> Result<Migration> {
     let found = Found::inspect(connection, MIGRATE).await?;
     let from = found.as_ref().map_or(0, |found| found.version);
     if found.as_ref().is_none_or(Found::needs_script) {

@@ -31,7 +31,7 @@ const UNPARK: [&str; 2] = [
 ];
 
 /// Takes one step. Returns false if no conversion is left.
-pub(super) fn step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
+pub(super) fn conversion_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
     let Settings { max_per_key, converting: Some(bookmark) } = Settings::read(transaction.connection, queue)?
     else {
         return Ok(false);

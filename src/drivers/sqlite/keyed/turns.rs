@@ -65,7 +65,7 @@ pub(in crate::drivers::sqlite) fn promote(
     queue: &str,
 ) -> Outcome<(KeyFacts, bool)> {
     let Settings { max_per_key, converting } = Settings::read(transaction.connection, queue)?;
-    let is_converting = converting.is_some() && conversion::step(transaction, queue)?;
+    let is_converting = converting.is_some() && conversion::conversion_step(transaction, queue)?;
     let Some(limit) = max_per_key.filter(|_| !is_converting) else {
         return Ok((KeyFacts::of_broker(max_per_key, false), !is_converting));
     };
