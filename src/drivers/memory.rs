@@ -6,16 +6,13 @@
 mod arguments;
 mod backend;
 mod checks;
-mod clock;
 mod conflict;
 mod dead_letters;
 mod driver;
-mod exchange;
 mod history;
 #[cfg(feature = "crash-test")]
 mod interceptor;
 mod once;
-mod requests;
 mod store;
 
 use std::collections::BTreeSet;
@@ -23,10 +20,11 @@ use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+
 
 pub use history::{Ending, History, HistoryEntry};
 #[cfg(feature = "crash-test")]
@@ -34,11 +32,9 @@ pub(crate) use interceptor::Interceptor;
 pub use store::Operation;
 
 use self::backend::Connection;
-use self::clock::RuntimeClock;
-pub(crate) use self::driver::MemoryDriver;
 use self::store::{Queue, Store};
 use crate::broker::{Broker, QueueStats};
-use crate::clock::{Clock, until};
+use crate::clock::{Clock, until, Sleep, SystemClock};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::shared::calls::Calls;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -48,6 +44,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
 use crate::source::{MessageSource, describe};
+pub(crate) use self::driver::MemoryDriver;
 
 /// Opens `memory:`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
@@ -378,3 +375,36 @@ impl fmt::Debug for MemoryQueue {
         f.debug_struct("MemoryQueue").field("name", &self.name).field("stats", &self.stats()).finish()
     }
 }
+
+// JOINED: The default clock of a memory broker.
+
+/// The time of tokio. Unlike those of [`SystemClock`], its dates also follow a test that has paused that time.
+#[derive(Debug)]
+struct RuntimeClock {
+    start: Instant,
+    wall_at_start: SystemTime,
+}
+
+impl RuntimeClock {
+    fn new() -> Self {
+        Self { start: SystemClock.now(), wall_at_start: SystemClock.wall() }
+    }
+}
+
+impl Clock for RuntimeClock {
+    fn now(&self) -> Instant {
+        SystemClock.now()
+    }
+
+    fn wall(&self) -> SystemTime {
+        let passed = self.now().saturating_duration_since(self.start);
+        self.wall_at_start.checked_add(passed).unwrap_or(self.wall_at_start)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Sleep {
+        SystemClock.sleep_until(deadline)
+    }
+}
+
+
+

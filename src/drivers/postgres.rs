@@ -9,31 +9,23 @@
     doc = include_str!("../../docs/reference/postgres.md")
 )]
 
-mod announced;
 mod backend;
-mod bookmark;
 mod browse;
-mod cancel;
 mod changes;
 mod checks;
 mod connection;
 mod driver;
 mod errors;
-mod fetch;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 mod head;
 mod keyed;
 mod limits;
-mod member;
 mod message;
 mod migrations;
 mod notifier;
-mod once;
 mod options;
 mod policies;
-mod pool;
-mod prepared;
 mod priorities;
 mod progress;
 mod publisher;
@@ -41,7 +33,6 @@ mod queues;
 mod registry;
 mod schedules;
 mod schema;
-mod server;
 mod session;
 mod statements;
 mod waiters;

@@ -5,18 +5,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use tokio::task::consume_budget;
+use tokio::sync::oneshot;
 
 use super::dead_letters::DeadLettering;
 use super::driver::{Access, MemoryDriver};
 use super::store::{Bookmark, Operation, Store, next_number};
 use super::{MemoryBroker, checks, once};
-use crate::broker::backend::refusals::{
-    cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported,
-};
-use crate::broker::backend::{
-    Backend, Binding, BrokerFacts, Change, Grant, Pause, Publish, PublishOnce, RegisterSchedule,
-    Registration, Reservation, Routed, Schedule, StorageKey, Survey, Tools, View, Visitor,
-};
+use crate::broker::backend::refusals::{cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported};
+use crate::broker::backend::{Backend, Binding, BrokerFacts, Change, Grant, Pause, Publish, PublishOnce, RegisterSchedule, Registration, Reservation, Routed, Schedule, StorageKey, Survey, Tools, View, Visitor};
 use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
 use crate::broker::{ListedQueue, Published, QueueStats};
 use crate::clock::Clock;
@@ -24,8 +20,11 @@ use crate::codec::queue::{is_dead_letter_queue, taken};
 use crate::drivers::shared::facts::{BrokerKind, Keying, Routing};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Message, is_reply_address};
+use crate::message::{Message, is_reply_address, DIRECT_REPLY_TO};
 use crate::source::{DeadLetter, MessageSource};
+use crate::drivers::shared::calls::lost;
+
+
 
 pub(super) struct Connection {
     pub(super) memory: MemoryBroker,
@@ -498,3 +497,23 @@ impl Tools for Connection {
         })
     }
 }
+
+// JOINED: Imitates the direct replies of RabbitMQ.
+
+impl Connection {
+    pub(super) async fn call(&self, request: Routed<'_>) -> Result<Message> {
+        let Routed { exchange, key, .. } = request;
+        let message = request.message.with_reply_to(format!("{DIRECT_REPLY_TO}.memory"));
+        let queues = self.memory.0.lock().route(exchange, key, message.headers())?;
+        let (caller, reply) = oneshot::channel();
+        let _call = self.memory.0.calls.add(&message, queues, caller);
+        match exchange {
+            "" => self.publish(Publish { queue: key, message, delay: None }).await?,
+            _ => self.publish_to(Routed { message, ..request }).await?,
+        }
+        reply.await.map_err(|_| lost())
+    }
+}
+
+
+

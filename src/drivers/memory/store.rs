@@ -1,14 +1,11 @@
 //! The queues of a memory broker.
 
-mod declaring;
-mod expiration;
 #[cfg(feature = "crash-test")]
 mod extra_deliveries;
 mod lease_ends;
 mod live;
 mod ready;
 mod rotation;
-mod routes;
 mod single_consumer;
 mod sorting;
 mod turns;
@@ -18,31 +15,37 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
+use std::borrow::Cow;
 
-pub(super) use self::declaring::QueueSettings;
 use self::lease_ends::LeaseEnds;
-pub(super) use self::live::Bookmark;
 use self::ready::Ready;
-pub(super) use self::rotation::Place;
 use self::rotation::Rotation;
 use self::single_consumer::SingleConsumer;
 use self::sorting::Sorting;
 use self::turns::Turns;
 use self::waiting_retries::WaitingRetries;
-use super::exchange::Exchanges;
 use super::history::{Ending, Log, Note};
 use super::once::Keys;
 use crate::broker::backend::Schedule;
-use crate::broker::topology::{BindingSpec, ExchangeSpec, key_for_all_messages, subscriber_stem};
+use crate::broker::topology::{BindingSpec, ExchangeSpec, key_for_all_messages, subscriber_stem, DECLARE, QueueSpec, Destination, Topology};
 use crate::clock::{Clock, after, earliest};
-use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, missing};
+use crate::codec::queue::{dead_letter_queue, is_dead_letter_queue, missing, missing_exchange, taken, origin_of};
 use crate::drivers::rabbitmq::facts::priorities::Levels;
 use crate::drivers::shared::facts::{BrokerKind, HeaderFormat, Returning, Routing};
 use crate::engine::Action;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Message;
+use crate::message::{Message, Headers};
 use crate::message::amqp::Properties;
-use crate::source::Settlement;
+use crate::source::{Settlement, DeadLetter};
+use super::arguments::check_topic_key;
+use crate::broker::topology::routing::{MATCH_MODE, STANDARD_EXCHANGES, Routes, follow};
+use crate::broker::topology::standard::standard_queue;
+use crate::drivers::memory::{arguments, conflict};
+use crate::drivers::rabbitmq::facts::keyed::keyed_queue;
+use crate::drivers::rabbitmq::facts::cause_of_death;
+
+pub(super) use self::live::Bookmark;
+pub(super) use self::rotation::Place;
 
 /// An operation that [`MemoryQueue::fail_next`](super::MemoryQueue::fail_next) can make fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -613,3 +616,326 @@ impl Queue {
         earliest(delay_end, self.lease_ends.first())
     }
 }
+
+// JOINED: Keeps exchanges with their bindings.
+
+/// The exchanges of a broker. Each has a type that [`check_type`] accepts, and the destination of each binding exists.
+#[derive(Default)]
+pub(super) struct Exchanges(BTreeMap<String, Exchange>);
+
+pub(super) struct Exchange {
+    pub(super) spec: ExchangeSpec,
+    pub(super) bindings: Vec<BindingSpec>,
+}
+
+/// Refuses an exchange that the memory broker cannot route.
+pub(super) fn check_type(spec: &ExchangeSpec) -> Result<()> {
+    if matches!(&*spec.kind, "direct" | "fanout" | "topic" | "headers") {
+        return Ok(());
+    }
+    let text = format!(
+        "{spec} has the type {:?}, which the memory broker does not support; use `direct`, `fanout`, `topic` \
+         or `headers`, or run this test on RabbitMQ",
+        spec.kind
+    );
+    Err(Error::new(ErrorKind::Unsupported, DECLARE).with_message(text))
+}
+
+impl Exchanges {
+    /// Returns the exchanges of a new virtual host.
+    pub(super) fn predeclared() -> Self {
+        let mut exchanges = Self::default();
+        for (name, kind) in STANDARD_EXCHANGES {
+            exchanges.create(ExchangeSpec::new(name, kind));
+        }
+        exchanges.create(ExchangeSpec::topic("amq.rabbitmq.trace").internal(true));
+        exchanges
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Exchange> {
+        self.0.get(name)
+    }
+
+    pub(super) fn bindings(&self) -> impl Iterator<Item = &BindingSpec> {
+        self.0.values().flat_map(|exchange| &exchange.bindings)
+    }
+
+    pub(super) fn find(&mut self, name: &str) -> Option<&mut Exchange> {
+        self.0.get_mut(name)
+    }
+
+    /// Returns an exchange, and creates it if necessary. An existing one keeps its settings.
+    pub(super) fn create(&mut self, spec: ExchangeSpec) -> &mut Exchange {
+        self.0.entry(spec.name.clone()).or_insert(Exchange { spec, bindings: Vec::new() })
+    }
+
+    pub(super) fn unbind_everywhere(&mut self, queue: &str) {
+        for exchange in self.0.values_mut() {
+            exchange.bindings.retain(|binding| !binding.binds_queue(queue));
+        }
+    }
+}
+
+impl Exchange {
+    pub(super) fn bind(&mut self, operation: &'static str, binding: BindingSpec) -> Result<()> {
+        match &*self.spec.kind {
+            "headers" => check_match_mode(&binding)?,
+            "topic" => check_topic_key(operation, &binding)?,
+            _ => {}
+        }
+        if !self.bindings.contains(&binding) {
+            self.bindings.push(binding);
+        }
+        Ok(())
+    }
+
+    /// Removes the bindings of a queue with this key, whatever their arguments are.
+    pub(super) fn unbind(&mut self, queue: &str, key: &str) {
+        self.bindings.retain(|binding| !(binding.binds_queue(queue) && binding.key == key));
+    }
+}
+
+fn check_match_mode(binding: &BindingSpec) -> Result<()> {
+    let Some(mode) = binding.arguments.get(MATCH_MODE) else { return Ok(()) };
+    if matches!(mode.as_str(), Some("all" | "any" | "all-with-x" | "any-with-x")) {
+        return Ok(());
+    }
+    let text =
+        format!("{binding} has an unknown `{MATCH_MODE}`; use `all`, `any`, `all-with-x` or `any-with-x`");
+    Err(Error::new(ErrorKind::Refused, DECLARE).with_message(text).with_transient(false))
+}
+
+
+
+
+// JOINED: Finds the queues that get a message from an exchange.
+
+impl Store {
+    /// Returns the queues that get a message that a program publishes.
+    pub(crate) fn route(&self, exchange: &str, key: &str, headers: &Headers) -> Result<BTreeSet<String>> {
+        match self.exchange(exchange) {
+            None if !exchange.is_empty() => Err(missing_exchange("publish", exchange)),
+            Some(spec) if spec.internal => {
+                let text = format!("{spec} is internal; publish to an exchange that routes to it");
+                Err(Error::new(ErrorKind::Refused, "publish").with_message(text).with_transient(false))
+            }
+            _ => {
+                let mut queues = follow(self, exchange, key, headers).queues;
+                // The default exchange takes any key for the name of a queue.
+                queues.retain(|queue| self.queues.contains_key(queue));
+                Ok(queues)
+            }
+        }
+    }
+}
+
+impl Routes for Store {
+    fn exchange(&self, name: &str) -> Option<&ExchangeSpec> {
+        self.exchanges.get(name).map(|exchange| &exchange.spec)
+    }
+
+    fn queue(&self, name: &str) -> Option<&QueueSpec> {
+        self.queues.get(name).and_then(Queue::spec)
+    }
+
+    fn bindings_from(&self, exchange: &str) -> Cow<'_, [BindingSpec]> {
+        Cow::Borrowed(self.exchanges.get(exchange).map_or(&[], |exchange| &exchange.bindings))
+    }
+
+    fn bindings_of_queue(&self, queue: &str) -> Vec<BindingSpec> {
+        self.exchanges.bindings().filter(|binding| binding.binds_queue(queue)).cloned().collect()
+    }
+}
+
+
+
+
+// JOINED: Creates the objects of a topology, and reserves its exclusive queues for their connection.
+
+/// The settings that a queue would have on RabbitMQ.
+#[derive(Default)]
+pub(crate) enum QueueSettings {
+    /// A queue from a test stands for any queue that production has, so it takes the first declaration.
+    #[default]
+    Undecided,
+    /// Those of `create_queue`.
+    Standard,
+    /// Those of `create_keyed_queue`.
+    Keyed,
+    Declared {
+        spec: QueueSpec,
+        connection: u64,
+    },
+}
+
+impl Store {
+    pub(crate) fn declare(&mut self, topology: &Topology, connection: u64) -> Result<()> {
+        topology.exchanges().iter().try_for_each(check_type)?;
+        topology.queues().iter().try_for_each(check_queue_type)?;
+        topology.queues().iter().try_for_each(arguments::check_queue)?;
+        topology.exchanges().iter().try_for_each(|spec| self.declare_exchange(spec))?;
+        topology.queues().iter().try_for_each(|spec| self.declare_queue(spec, connection))?;
+        for spec in topology.queues() {
+            self.add_dead_letter_queue(spec);
+        }
+        topology.bindings().iter().try_for_each(|spec| self.declare_binding(spec))
+    }
+
+    fn declare_exchange(&mut self, spec: &ExchangeSpec) -> Result<()> {
+        if spec.name.starts_with("amq.") && self.exchanges.find(&spec.name).is_none() {
+            let text = format!("{spec} starts with `amq.`, which RabbitMQ reserves; choose another name");
+            return Err(Error::new(ErrorKind::Refused, DECLARE).with_message(text).with_transient(false));
+        }
+        conflict::check_exchange(spec, &self.exchanges.create(spec.clone()).spec)
+    }
+
+    /// Creates the dead-letter queue of a queue that has all its defaults.
+    fn add_dead_letter_queue(&mut self, spec: &QueueSpec) {
+        let declared = self.queues.get(&spec.name).and_then(Queue::spec);
+        if let Some(name) = declared.and_then(QueueSpec::added_dead_letter_queue) {
+            self.create_alone(&name, QueueSettings::Standard);
+        }
+    }
+
+    pub(crate) fn declare_queue(&mut self, spec: &QueueSpec, connection: u64) -> Result<()> {
+        let kind = self.kind;
+        let queue = self.create_alone(&spec.name, QueueSettings::Undecided);
+        if queue.exclusive && !(spec.exclusive && queue.is_declared_by(connection)) {
+            return Err(taken(DECLARE, &spec.name));
+        }
+        match &queue.settings {
+            QueueSettings::Undecided => {
+                let safest = spec.variants().remove(0);
+                if safest.added_dead_letter_queue().is_some() {
+                    queue.expired.get_or_insert_default();
+                }
+                queue.settings = QueueSettings::Declared { spec: safest, connection };
+                queue.set_sorting(Sorting::new(&kind, &spec.name, &queue.settings));
+                queue.dead_letters = dead_letter_queue(&spec.stem);
+                queue.exclusive = spec.exclusive;
+                queue.awaits_source = spec.exclusive;
+                Ok(())
+            }
+            _ if spec.exclusive && !queue.exclusive => {
+                let text = format!(
+                    "{spec} already exists and is not exclusive; declare it as non-exclusive, or use another \
+                     name"
+                );
+                Err(Error::new(ErrorKind::AlreadyClaimed, DECLARE).with_message(text))
+            }
+            QueueSettings::Standard => conflict::check_queue(spec, &standard_queue(&spec.name)),
+            QueueSettings::Keyed => conflict::check_queue(spec, &keyed_queue(&spec.name)),
+            QueueSettings::Declared { spec: existing, .. } => conflict::check_queue(spec, existing),
+        }
+    }
+
+    fn declare_binding(&mut self, spec: &BindingSpec) -> Result<()> {
+        let has_destination = match &spec.destination {
+            Destination::Exchange(name) => self.exchanges.find(name).is_some(),
+            Destination::Queue(name) => self.queues.contains_key(name),
+        };
+        let missing = match self.exchanges.find(&spec.source) {
+            Some(source) if has_destination => return source.bind(DECLARE, spec.clone()),
+            Some(_) => spec.destination.to_string(),
+            None => format!("exchange {:?}", spec.source),
+        };
+        let text = format!("{missing} does not exist; add it to the topology, or remove the {spec}");
+        Err(Error::new(ErrorKind::NotFound, DECLARE).with_message(text))
+    }
+
+    /// Deletes the exclusive queues that a connection has declared and not opened. The others end with their sources.
+    pub(crate) fn delete_reserved(&mut self, connection: u64) {
+        let reserved = self.queues.iter().filter(|(_, queue)| queue.is_reserved_for(connection));
+        for name in Vec::from_iter(reserved.map(|(name, _)| name.clone())) {
+            self.delete(&name);
+        }
+    }
+}
+
+impl Queue {
+    /// Returns the description of a queue from a topology.
+    pub(crate) fn spec(&self) -> Option<&QueueSpec> {
+        match &self.settings {
+            QueueSettings::Declared { spec, .. } => Some(spec),
+            QueueSettings::Undecided | QueueSettings::Standard | QueueSettings::Keyed => None,
+        }
+    }
+
+    /// Gives a declared exclusive queue to a source of this connection. Returns false if that may not have it.
+    pub(crate) fn occupy(&mut self, connection: u64) -> bool {
+        let is_reserved = self.is_reserved_for(connection);
+        self.awaits_source &= !is_reserved;
+        is_reserved
+    }
+
+    pub(crate) fn is_reserved_for(&self, connection: u64) -> bool {
+        self.awaits_source && self.is_declared_by(connection)
+    }
+
+    fn is_declared_by(&self, wanted: u64) -> bool {
+        matches!(self.settings, QueueSettings::Declared { connection, .. } if connection == wanted)
+    }
+}
+
+fn check_queue_type(spec: &QueueSpec) -> Result<()> {
+    match spec.kind() {
+        None | Some("classic" | "quorum" | "stream") => Ok(()),
+        Some(kind) => {
+            let text = format!("{spec} has the unknown type {kind:?}; use `classic`, `quorum` or `stream`");
+            Err(Error::new(ErrorKind::Unsupported, DECLARE).with_message(text))
+        }
+    }
+}
+
+
+
+
+// JOINED: Removes the messages that have waited for longer than their expiration.
+// JOINED:
+// JOINED: As on RabbitMQ, a queue with the settings of `create_queue` dead-letters them. They wait in it until someone looks at the
+// JOINED: dead letters.
+
+impl Stored {
+    fn is_expired(&self, now: Instant) -> bool {
+        self.expires_at.is_some_and(|end| end <= now)
+    }
+}
+
+impl Queue {
+    /// Looks only at the head of the queue, as RabbitMQ does. So other messages need no index and no timer.
+    fn remove_expired(&mut self, now: Instant) {
+        while self.ready.front().is_some_and(|head| head.is_expired(now))
+            && let Some(head) = self.ready.pop_front()
+        {
+            self.leave_line(head.number);
+            if let Some(expired) = &mut self.expired {
+                expired.push(head);
+            }
+        }
+    }
+}
+
+impl Store {
+    /// Brings a dead-letter queue the messages that have expired in its queue. Does nothing for any other name.
+    pub(crate) fn collect_expired(&mut self, dead_letters: &str, now: Instant) {
+        let Some(name) = origin_of(dead_letters).filter(|_| self.queues.contains_key(dead_letters)) else {
+            return;
+        };
+        let Some(origin) = self.queues.get_mut(name).filter(|origin| origin.expired.is_some()) else {
+            return;
+        };
+        origin.advance(now);
+        let expired = origin.expired.replace(Vec::new()).unwrap_or_default();
+        let wall = self.clock.wall();
+        let Some(queue) = self.queues.get_mut(dead_letters) else { return };
+        for Stored { message, expires_at, .. } in expired {
+            let end = expires_at.unwrap_or(now);
+            let at = wall.checked_sub(now.saturating_duration_since(end)).unwrap_or(wall);
+            let record = DeadLetter::new(cause_of_death("expired"), message.attempt(), name, at);
+            queue.publish(&record.write_to(&message), end);
+        }
+    }
+}
+
+
+

@@ -6,25 +6,19 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::bookmark::Bookmark;
+use super::driver::{Bookmark, Access, PostgresDriver};
 use super::connection::{Connection, LIMIT};
-use super::driver::{Access, PostgresDriver};
 use super::head::Surveyor;
 use super::limits::Limits;
-use super::member::Watchers;
+use super::watcher::Watchers;
 use super::notifier::Notifier;
-use super::once::OncePublisher;
+use super::publisher::{OncePublisher, Broadcaster, NewRow, Publisher};
 use super::options::Options;
 use super::priorities::{Admission, Priorities};
-use super::publisher::{Broadcaster, NewRow, Publisher};
 use super::registry::PostgresRegistry;
-use super::server::Server;
-use super::session::Profile;
+use super::session::{Server, Profile};
 use super::{browse, changes, keyed, progress, queues, schema};
-use crate::broker::backend::{
-    Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration,
-    Reservation, StorageKey, Survey, Tools, View, Visitor,
-};
+use crate::broker::backend::{Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration, Reservation, StorageKey, Survey, Tools, View, Visitor};
 use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::shared::exclusive::{Owner, Owners};
@@ -36,6 +30,8 @@ use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{LastKeyFacts, MessageSource};
+
+
 
 const LEASE: Duration = Duration::from_secs(30);
 

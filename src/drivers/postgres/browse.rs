@@ -12,11 +12,13 @@ use super::message::read;
 use super::policies::{self, without_policy};
 use super::priorities::{Index, levels, priority, with_priority};
 use super::queues::{is_missing, live_queues, name_missing};
-use super::{bookmark, progress};
+use super::{driver, progress};
 use crate::broker::backend::{KeyCounts, Part, Presence, Remark, StorageKey, Survey, View, Visitor};
 use crate::broker::{ListedQueue, QueueStats};
 use crate::codec::queue::missing;
 use crate::error::Result;
+
+
 
 const CONVERTING: &str = "the queue is being converted, so consumers receive no messages; if the conversion was \
      interrupted, run `windlass convert` again";
@@ -197,7 +199,7 @@ struct Section<'a> {
 impl Section<'_> {
     async fn scan(&self, connection: &Connection, queue: &str, visitor: &mut Visitor<'_>) -> Result<()> {
         let (mut due_at, mut number) =
-            if self.times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { bookmark::start() };
+            if self.times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { driver::start() };
         let mut smallest_page = 0;
         while visitor.wanted() > 0 {
             let wanted = visitor.wanted().max(smallest_page);
@@ -221,7 +223,7 @@ impl Section<'_> {
                     smallest_page = 0;
                 }
             }
-            let Some(next) = rows.last().and_then(bookmark::position_of) else { break };
+            let Some(next) = rows.last().and_then(driver::position_of) else { break };
             (due_at, number) = next;
         }
         Ok(())

@@ -9,11 +9,12 @@ use tokio::task::JoinSet;
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
-use super::server::{Server, no_answer};
-use super::session::{Profile, Session};
+use super::session::{Server, no_answer, Profile, Session};
 use crate::clock::{SystemClock, within};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::error::{Error, ErrorKind, Result};
+
+
 
 /// The time limit for connecting, and for most statements. It is shorter than that of the engine, so that a silent
 /// connection is replaced.

@@ -6,7 +6,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, LIMIT};
-use super::pool::FETCHING;
+use super::watcher::FETCHING;
 use super::queues::{self, live_queues, name_missing};
 use super::schema;
 use super::session::Profile;
@@ -14,6 +14,8 @@ use crate::broker::backend::{KeyCounts, RetryingKey};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::error::{Error, ErrorKind, Result};
+
+
 
 /// The time by which the `due_at` of a parked message is late.
 pub(super) const PARKING: Duration = Duration::from_secs(43_800_000 * 3_600);

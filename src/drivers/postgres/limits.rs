@@ -11,10 +11,11 @@ use tokio_postgres::types::Type;
 
 use super::connection::{Connection, LIMIT};
 use super::schema;
-use super::server::Server;
-use super::session::{Profile, Session};
+use super::session::{Server, Profile, Session};
 use crate::broker::backend::{Grant, Pause, Reservation, Schedule};
 use crate::error::{Error, ErrorKind, Result};
+
+
 
 const OPERATION: &str = Reservation::OPERATION;
 

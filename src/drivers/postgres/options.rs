@@ -1,30 +1,27 @@
 //! Reads the settings of a connection as libpq does, and refuses those that cannot be kept.
 
-mod client;
 mod files;
-mod foreign;
-mod hosts;
 mod parameters;
 mod security;
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
+use std::path::{PathBuf, Path};
+use std::net::IpAddr;
+use std::time::Duration;
 
 use tokio_postgres::Config;
-use tokio_postgres::config::ChannelBinding;
+use tokio_postgres::config::{ChannelBinding, self, LoadBalanceHosts, SslMode, SslNegotiation, TargetSessionAttrs};
 
-pub(super) use self::client::{APPLICATION_NAME, url_of};
-use self::hosts::Host;
-pub(super) use self::hosts::is_socket;
-#[cfg(unix)]
-pub(super) use self::hosts::socket_folder;
 use self::parameters::{Parameters, Variables};
 use self::security::Security;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
 use crate::network::connection::Credentials;
-use crate::network::url::{Address, invalid};
+use crate::network::url::{Address, invalid, self, Url};
+use crate::network::KEEPALIVE;
+
+
 
 /// The parameters for features that tokio-postgres lacks, each with its harmless values and its fix.
 const UNSUPPORTED: [(&str, &[&str], &str); 7] = [
@@ -69,7 +66,7 @@ impl Options {
         let parameters = Parameters::collect(endpoint.url.clone(), variables)?;
         endpoint.url.user = parameters.get("user").map(Into::into);
         endpoint.url.password = parameters.get("password").map(Into::into);
-        let mut config = client::configure(base, &parameters)?;
+        let mut config = configure(base, &parameters)?;
         if let Some(password) = &endpoint.url.binary_password {
             config.password(password);
         }
@@ -81,7 +78,7 @@ impl Options {
         let options = Self {
             source_connections,
             security: Security::read(&parameters, endpoint.tls.clone())?,
-            hosts: hosts::read_hosts(&parameters)?,
+            hosts: read_hosts(&parameters)?,
             passfile: passfile.filter(|_| config.get_password().is_none()),
             config,
             endpoint,
@@ -157,3 +154,190 @@ impl Options {
         Ok(config)
     }
 }
+
+// JOINED: Builds the list of hosts from `host`, `hostaddr` and `port`.
+
+const PORT: u16 = 5432;
+
+/// The folders of the default socket. libpq has one of them, depending on its build.
+const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+
+struct Host {
+    address: Address,
+    /// The name in the certificate and in the password file.
+    name: String,
+}
+
+/// Returns true for the folder of a Unix socket, and for an abstract socket.
+pub(crate) fn is_socket(host: &str) -> bool {
+    host.starts_with(['/', '@'])
+}
+
+/// Returns the folder of a socket in the form of the system.
+#[cfg(unix)]
+pub(crate) fn socket_folder(host: &str) -> Option<String> {
+    is_socket(host)
+        .then(|| host.strip_prefix('@').map_or_else(|| host.to_owned(), |name| format!("\0{name}")))
+}
+
+/// Returns the hosts in the order in which they are tried.
+fn read_hosts(parameters: &Parameters) -> Result<Vec<Host>> {
+    let [names, ips, ports] = ["host", "hostaddr", "port"].map(|name| parameters.list(name));
+    let count = names.len().max(ips.len()).max(1);
+    if !names.is_empty() && !ips.is_empty() && names.len() != ips.len() {
+        return Err(parameters.refuse("hostaddr", "`hostaddr` must have one address for each host"));
+    }
+    if ports.len() > 1 && ports.len() != count {
+        return Err(
+            parameters.refuse("port", "`port` must have either a single port or one port for each host")
+        );
+    }
+    let items =
+        |index| [&names, &ips, &ports].map(|list| *list.get::<usize>(index).or(list.first()).unwrap_or(&""));
+    let mut hosts = (0..count).map(|index| parse_host(parameters, items(index))).collect::<Result<Vec<_>>>()?;
+    if is_random(parameters)? {
+        fastrand::shuffle(&mut hosts);
+    }
+    Ok(hosts)
+}
+
+fn is_random(parameters: &Parameters) -> Result<bool> {
+    Ok(parameters.choice("load_balance_hosts", &[("random", true), ("disable", false)])?.unwrap_or(true))
+}
+
+fn parse_host(parameters: &Parameters, [name, ip, port]: [&str; 3]) -> Result<Host> {
+    let port = match port {
+        "" => PORT,
+        _ => port.parse().map_err(|_| parameters.refuse("port", "`port` must be a number up to 65535"))?,
+    };
+    if !ip.is_empty() && ip.parse::<IpAddr>().is_err() {
+        return Err(parameters.refuse("hostaddr", "`hostaddr` must be an IP address"));
+    }
+    let Address { name, port } = match (name, ip) {
+        ("", "") => Address { name: default_host(port).to_owned(), port },
+        ("", _) => Address { name: ip.to_owned(), port },
+        _ if is_socket(name) => Address { name: name.to_owned(), port },
+        _ => url::Host::parse(name)?.address(port),
+    };
+    let address = Address { name: if ip.is_empty() { name.clone() } else { ip.to_owned() }, port };
+    Ok(Host { address, name: if SOCKET_FOLDERS.contains(&&*name) { "localhost".into() } else { name } })
+}
+
+/// Returns the default host.
+fn default_host(port: u16) -> &'static str {
+    let has_socket = |folder: &&str| Path::new(&format!("{folder}/.s.PGSQL.{port}")).exists();
+    SOCKET_FOLDERS.into_iter().find(has_socket).unwrap_or("localhost")
+}
+
+
+
+
+// JOINED: Converts between the parameters and the configuration of tokio-postgres.
+
+pub(crate) const APPLICATION_NAME: &str = "windlass";
+
+const BINDINGS: [(&str, ChannelBinding); 3] = [
+    ("disable", ChannelBinding::Disable),
+    ("prefer", ChannelBinding::Prefer),
+    ("require", ChannelBinding::Require),
+];
+
+const NEGOTIATIONS: [(&str, SslNegotiation); 2] =
+    [("postgres", SslNegotiation::Postgres), ("direct", SslNegotiation::Direct)];
+
+/// A queue needs writes, so each value that allows a primary selects one.
+const TARGETS: [(&str, TargetSessionAttrs); 6] = [
+    ("any", TargetSessionAttrs::ReadWrite),
+    ("read-write", TargetSessionAttrs::ReadWrite),
+    ("primary", TargetSessionAttrs::ReadWrite),
+    ("prefer-standby", TargetSessionAttrs::ReadWrite),
+    ("read-only", TargetSessionAttrs::ReadOnly),
+    ("standby", TargetSessionAttrs::ReadOnly),
+];
+
+/// Returns the parts of a configuration that [`configure`] leaves out.
+pub(crate) fn url_of(config: &Config) -> Url {
+    let name = |host: &config::Host| match host {
+        config::Host::Tcp(name) => name.clone(),
+        #[cfg(unix)]
+        config::Host::Unix(folder) => match folder.to_string_lossy().strip_prefix('\0') {
+            Some(name) => format!("@{name}"),
+            None => std::path::absolute(folder).as_ref().unwrap_or(folder).display().to_string(),
+        },
+    };
+    let mode = match config.get_ssl_mode() {
+        SslMode::Prefer => None,
+        SslMode::Disable => Some("disable"),
+        _ => Some("require"),
+    };
+    let mut url = Url::default();
+    url.user = config.get_user().map(Into::into);
+    url.hosts = config.get_hosts().iter().map(|host| url::Host { name: name(host), port: None }).collect();
+    url.parameters.extend(config.get_hostaddrs().iter().map(|ip| ("hostaddr".into(), ip.to_string())));
+    url.parameters.extend(config.get_ports().iter().map(|port| ("port".into(), port.to_string())));
+    url.parameters.extend(mode.map(|mode| ("sslmode".into(), mode.into())));
+    url
+}
+
+/// Returns `base` with the parameters, and without its hosts, its user and its `sslmode`.
+fn configure(base: &Config, parameters: &Parameters) -> Result<Config> {
+    let mut config = configure_socket(base, parameters)?;
+    let name = parameters.get("application_name").or(base.get_application_name());
+    let target = match base.get_target_session_attrs() {
+        TargetSessionAttrs::Any => TargetSessionAttrs::ReadWrite,
+        target => target,
+    };
+    config
+        .application_name(name.or(parameters.get("fallback_application_name")).unwrap_or(APPLICATION_NAME))
+        .target_session_attrs(parameters.choice("target_session_attrs", &TARGETS)?.unwrap_or(target))
+        .channel_binding(
+            parameters.choice("channel_binding", &BINDINGS)?.unwrap_or(base.get_channel_binding()),
+        )
+        .ssl_negotiation(
+            parameters.choice("sslnegotiation", &NEGOTIATIONS)?.unwrap_or(base.get_ssl_negotiation()),
+        );
+    if let Some(database) = parameters.get("dbname").or(base.get_dbname()) {
+        config.dbname(database);
+    }
+    if let Some(options) = parameters.get("options").or(base.get_options()) {
+        config.options(options);
+    }
+    if let Some(password) = base.get_password() {
+        config.password(password);
+    }
+    Ok(config)
+}
+
+fn configure_socket(base: &Config, parameters: &Parameters) -> Result<Config> {
+    // Zero and negative numbers select the default.
+    let positive = |name| -> Result<_> {
+        Ok(parameters.number::<i32>(name)?.filter(|number| *number > 0).map(i32::unsigned_abs))
+    };
+    let seconds = |name| positive(name).map(|number| number.map(|number| Duration::from_secs(number.into())));
+    let timeout = seconds("connect_timeout")?.or(base.get_connect_timeout().copied());
+    let mut config = Config::new();
+    // A configuration does not show whether its default of two hours was chosen.
+    let idle = Some(base.get_keepalives_idle()).filter(|idle| *idle != config.get_keepalives_idle());
+    config
+        .connect_timeout(timeout.unwrap_or(Duration::from_secs(2)))
+        .keepalives(parameters.number::<i64>("keepalives")?.map_or(base.get_keepalives(), |on| on != 0))
+        .keepalives_idle(seconds("keepalives_idle")?.or(idle).unwrap_or(KEEPALIVE));
+    if let Some(interval) = seconds("keepalives_interval")?.or(base.get_keepalives_interval()) {
+        config.keepalives_interval(interval);
+    }
+    if let Some(count) = positive("keepalives_count")?.or(base.get_keepalives_retries()) {
+        config.keepalives_retries(count);
+    }
+    let timeout = positive("tcp_user_timeout")?.map(|number| Duration::from_millis(number.into()));
+    if let Some(timeout) = timeout.or(base.get_tcp_user_timeout().copied()) {
+        config.tcp_user_timeout(timeout);
+    }
+    if is_random(parameters)? {
+        // This applies to the addresses of one name.
+        config.load_balance_hosts(LoadBalanceHosts::Random);
+    }
+    Ok(config)
+}
+
+
+

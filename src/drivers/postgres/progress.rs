@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
-use super::member::Member;
-use super::pool::closed;
+use super::watcher::{Member, closed};
 use crate::broker::backend::{Retries, Totals};
 use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
+
+
 
 const OPERATION: &str = "count settlements";
 

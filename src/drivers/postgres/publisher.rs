@@ -3,21 +3,28 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use futures::future::join;
 use tokio_postgres::types::Type;
 
-use super::connection::Connection;
+use super::connection::{Connection, LIMIT};
 use super::message::properties;
 use super::notifier::Notifier;
 use super::queues::is_missing;
-use super::session::{Profile, Session};
+use super::session::{Profile, Session, Server};
 use super::waiters::Waiters;
-use crate::clock::LONGEST_WAIT;
-use crate::drivers::shared::publishing::batcher::{Item, Limits, Outlet};
+use crate::clock::{LONGEST_WAIT, Clock, SystemClock, after};
+use crate::drivers::shared::publishing::batcher::{Item, Limits, Outlet, Batcher};
 use crate::drivers::shared::publishing::size::check_size;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, Chain, Escaped};
 use crate::message::Message;
+use super::errors::{LOCKED_KEY, classify};
+use crate::broker::backend::PublishOnce;
+use crate::broker::{Once, Published};
+use crate::clock::backoff::Backoff;
+
+
 
 /// Faster than `windlass.publish`, whose body the server reads again for each call.
 const INSERT: &str = "
@@ -174,3 +181,173 @@ pub(super) fn confirm(operation: &'static str, session: &Session) -> Result<()> 
     }
     Ok(())
 }
+
+// JOINED: Publishes messages with their deduplication keys, in batches.
+// JOINED:
+// JOINED: A batch keeps its keys locked until its commit, so it never waits for a lock: two could deadlock. It fails instead, and is
+// JOINED: split until only the message with the locked key is left. Publishers and sources delete expired keys in separate transactions.
+
+const PUBLISH_ONCE: &str = "publish once";
+
+/// Returns true for each message that is new, in their order.
+const INSERT_ONCE: &str = "
+SELECT windlass.publish_once(queue, key, window_seconds, body, id, properties, delay_seconds)
+FROM unnest($1, $2, $3, $4, $5, $6, $7) AS message (queue, key, window_seconds, body, id, properties, delay_seconds)";
+
+/// The pauses while another transaction has the key.
+const LOCKED_KEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
+
+/// The number of calls after which a publisher deletes the expired keys.
+const CALLS_PER_SWEEP: u32 = 256;
+
+/// The time after which a sweep leaves the remaining keys to the next one.
+const SWEEP_LIMIT: Duration = Duration::from_secs(1);
+
+pub(super) struct OncePublisher {
+    /// Not that of `publish`, which must not wait behind these slower batches.
+    pub(super) connection: Arc<Connection>,
+    batcher: Batcher<OnceOutlet>,
+    limit: Duration,
+    calls: AtomicU32,
+}
+
+struct OnceRow {
+    row: NewRow,
+    once: Once,
+    /// Set when the message is stored.
+    is_new: AtomicBool,
+}
+
+impl Item for Arc<OnceRow> {
+    fn bytes(&self) -> usize {
+        self.row.bytes()
+    }
+}
+
+struct OnceOutlet {
+    connection: Arc<Connection>,
+    profile: Profile,
+    publisher: Publisher,
+}
+
+/// Deletes expired keys. A failure leaves them to the next sweep.
+pub(super) async fn remove_expired_keys(connection: &Connection) {
+    let end = after(SystemClock.now(), SWEEP_LIMIT);
+    while SystemClock.now() < end {
+        match connection.query("remove keys", "SELECT WHERE windlass.remove_expired_keys()", &[]).await {
+            Ok(rows) if rows.is_empty() => return,
+            Ok(_) => {}
+            Err(error) if error.is_for_missing_permission() => {
+                return tracing::warn!(
+                    target: "windlass::postgres",
+                    "the user lacks the privilege to delete expired deduplication keys, so they will \
+                     accumulate; grant it with `GRANT EXECUTE ON FUNCTION windlass.remove_expired_keys`"
+                );
+            }
+            Err(error) => {
+                let error = Chain(&error);
+                return tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not delete expired keys");
+            }
+        }
+    }
+}
+
+impl OncePublisher {
+    pub(super) fn new(server: &Arc<Server>, publisher: Publisher) -> Self {
+        let connection = Arc::new(Connection::new(server, PUBLISH_ONCE, Profile::new(LIMIT)));
+        let profile = publisher.profile.clone().without_lock_waits();
+        let limit = profile.limit;
+        let outlet = OnceOutlet { connection: Arc::clone(&connection), profile, publisher };
+        Self { connection, batcher: Batcher::new(outlet, limit), limit, calls: AtomicU32::new(0) }
+    }
+
+    /// If another transaction has the key, waits for its end without occupying the connection.
+    pub(super) async fn publish(
+        &self,
+        PublishOnce { queue, message, once }: PublishOnce<'_>,
+    ) -> Result<Published> {
+        let row = NewRow::new(queue, message, once.delay())?;
+        let row = Arc::new(OnceRow { row, once: once.clone(), is_new: AtomicBool::new(false) });
+        let (end, mut tries) = (after(SystemClock.now(), self.limit), 0);
+        while let Err(error) = self.batcher.publish(Arc::clone(&row)).await {
+            if error.message() != Some(LOCKED_KEY) || end <= SystemClock.now() {
+                return Err(error);
+            }
+            tries += 1;
+            SystemClock.sleep(LOCKED_KEY_BACKOFF.delay(tries, 0)).await;
+        }
+        if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
+            remove_expired_keys(&self.connection).await;
+        }
+        Ok(if row.is_new.load(Ordering::Relaxed) { Published::New } else { Published::Duplicate })
+    }
+}
+
+impl Outlet for OnceOutlet {
+    type Item = Arc<OnceRow>;
+    type Link = Arc<Session>;
+
+    /// An expired key takes a subtransaction, and more than 64 of them in one transaction slow down the whole server.
+    const LIMITS: Limits = Limits { messages: 64, bytes: 512 << 10, batches: 4, first_capacity: 32 };
+
+    async fn connect(&self) -> Result<Arc<Session>> {
+        self.connection.session().await
+    }
+
+    async fn send(&self, session: &Arc<Session>, rows: &[Arc<OnceRow>]) -> Result<Vec<Result<()>>> {
+        let queues = Vec::from_iter(rows.iter().map(|new| &*new.row.queue));
+        let keys = Vec::from_iter(rows.iter().map(|new| new.once.key()));
+        let windows = Vec::from_iter(rows.iter().map(|new| new.once.window().as_secs_f64()));
+        let bodies = Vec::from_iter(rows.iter().map(|new| &**new.row.message.body()));
+        let ids = Vec::from_iter(rows.iter().map(|new| new.row.message.id()));
+        let properties = Vec::from_iter(rows.iter().map(|new| new.row.properties.as_deref()));
+        let delays = Vec::from_iter(rows.iter().map(|new| new.row.delay.as_secs_f64()));
+        let values = [
+            (&queues as _, Type::TEXT_ARRAY),
+            (&keys as _, Type::TEXT_ARRAY),
+            (&windows as _, Type::FLOAT8_ARRAY),
+            (&bodies as _, Type::BYTEA_ARRAY),
+            (&ids as _, Type::TEXT_ARRAY),
+            (&properties as _, Type::TEXT_ARRAY),
+            (&delays as _, Type::FLOAT8_ARRAY),
+        ];
+        let published = Box::pin(session.run_frequent(PUBLISH_ONCE, &self.profile, INSERT_ONCE, &values)).await;
+        let published = published.map_err(|error| match is_missing(&error) {
+            true => Error::new(ErrorKind::Unroutable, "publish"),
+            false => error,
+        })?;
+        confirm(PUBLISH_ONCE, session)?;
+        let mut ready = BTreeSet::new();
+        for (new, result) in rows.iter().zip(&published) {
+            let is_new = result.try_get(0).map_err(|error| classify(PUBLISH_ONCE, error))?;
+            new.is_new.store(is_new, Ordering::Relaxed);
+            ready.extend((is_new && new.row.delay.is_zero()).then_some(&*new.row.queue));
+        }
+        self.wake(&ready);
+        Ok(vec![Ok(()); published.len()])
+    }
+
+    fn may_concern_some(error: &Error, rows: &[Arc<OnceRow>]) -> bool {
+        error.kind() != ErrorKind::Unroutable
+            || rows.windows(2).any(|pair| pair[0].row.queue != pair[1].row.queue)
+    }
+
+    fn abandon(&self, session: &Arc<Session>) {
+        self.connection.abandon(PUBLISH_ONCE, Arc::clone(session));
+    }
+}
+
+impl OnceOutlet {
+    /// Wakes the consumers of these queues. If the connection for notifications is closed, those of other brokers must poll.
+    fn wake(&self, queues: &BTreeSet<&str>) {
+        let Publisher { connection, notifier, waiters, .. } = &self.publisher;
+        // A merged notification must follow the commits of that connection, too.
+        if let Some(session) = connection.current() {
+            notifier.announce(&session, queues);
+        }
+        queues.iter().for_each(|queue| waiters.wake(queue));
+    }
+}
+
+
+

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
-use super::pool::SETTLING;
+use super::watcher::SETTLING;
 use super::queues::is_missing;
 use super::schema;
 use crate::drivers::shared::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::{Error, Result};
+
+
 
 /// The condition that `$2` owns the live queue `$1`.
 macro_rules! is_owned {

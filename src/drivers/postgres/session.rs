@@ -3,28 +3,42 @@
 //! Behind a pooler, each transaction can run in another session of the server, which other clients use afterwards. So
 //! each transaction brings its own settings, and they end with it.
 
+
+mod cancel;
+
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::collections::HashMap;
 
-use futures::future::{join, join3};
-use parking_lot::Mutex;
+use futures::future::{join, join3, BoxFuture, Either, select, try_join};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
-use tokio_postgres::{Client, Row};
+use tokio_postgres::{Client, Row, Statement, AsyncMessage, Config, Socket};
 use tokio_util::task::AbortOnDropHandle;
+use futures::{FutureExt, TryStreamExt, stream};
+use tokio_postgres::config::SslNegotiation;
+use tokio_postgres::tls::MakeTlsConnect;
+use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::announced;
-use super::cancel::cancel;
+use self::cancel::cancel;
 use super::connection::{LIMIT, Values};
-use super::errors::{classify, ends_session};
-use super::prepared::Prepared;
-use super::server::{LoggedIn, NamedTls, Server};
-use crate::drivers::shared::connecting::dialer::Watch;
+use super::errors::{classify, ends_session, classify_login, refuses_transport};
+use crate::drivers::shared::connecting::dialer::{Watch, Dialer, log_events};
 use crate::drivers::shared::connecting::reconnect::Link;
-use crate::error::{Error, Escaped, Result};
+use crate::error::{Error, Escaped, Result, ErrorKind};
 use crate::network::url::Address;
+use super::options::{APPLICATION_NAME, Options, is_socket};
+use super::waiters::Waiters;
+use crate::network::connection::Credentials;
+use crate::network::tls;
+
+
+
+
 
 /// The number of statements that run at once. The others wait without a time limit, so that a burst does not exceed it.
 const MAX_STATEMENTS: u32 = 32;
@@ -205,7 +219,7 @@ impl Session {
             });
             let pid = rows.first().and_then(|row| row.try_get::<_, i32>(0).ok());
             // A pooler invents the process id that it announces at the login.
-            pid.is_some() && pid == announced::pid(&self.client.cancel_token()).await
+            pid.is_some() && pid == cancel::pid(&self.client.cancel_token()).await
         };
         *self.is_direct.get_or_init(|| Box::pin(ask())).await
     }
@@ -243,3 +257,163 @@ impl Link for Session {
         !self.client.is_closed() && !self.watch.has_ended()
     }
 }
+
+// JOINED: Keeps the prepared statements of one session.
+
+#[derive(Default)]
+pub(super) struct Prepared(Mutex<HashMap<&'static str, Statement>>);
+
+impl Prepared {
+    fn lock(&self) -> MutexGuard<'_, HashMap<&'static str, Statement>> {
+        self.0.lock()
+    }
+
+    /// Runs a statement, and prepares it for later calls. Sends all requests when it is first polled.
+    pub(super) async fn query(
+        &self,
+        client: &Client,
+        text: &'static str,
+        values: &Values<'_>,
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
+        let statement = self.lock().get(text).cloned();
+        if let Some(statement) = statement {
+            let rows =
+                client.query(&statement, &Vec::from_iter(values.iter().map(|(value, _)| *value))).await;
+            // The server may have forgotten the statement.
+            return rows.inspect_err(|_| drop(self.lock().remove(text)));
+        }
+        let types = Vec::from_iter(values.iter().map(|(_, kind)| kind.clone()));
+        let (statement, rows) =
+            Box::pin(join(client.prepare_typed(text, &types), client.query_typed(text, values))).await;
+        self.lock().insert(text, statement?);
+        rows
+    }
+}
+
+
+
+
+// JOINED: Finds a host that works, and logs in.
+
+/// The time limit for logging in to one host, unless `connect_timeout` is longer.
+const LOGIN_LIMIT: Duration = Duration::from_secs(8);
+
+/// The hosts of a database.
+pub(super) struct Server {
+    options: Options,
+    pub(super) dialer: Arc<Dialer>,
+    /// Gets the notifications of all connections.
+    pub(super) waiters: Arc<Waiters>,
+    /// True once a source has found a keyed queue.
+    pub(super) has_keyed_queues: AtomicBool,
+}
+
+/// A new connection.
+pub(super) struct LoggedIn {
+    pub(super) client: Client,
+    /// Reads and writes the socket until the connection ends.
+    pub(super) traffic: BoxFuture<'static, Result<(), tokio_postgres::Error>>,
+    pub(super) tls: NamedTls,
+}
+
+impl Server {
+    pub(super) fn new(options: Options) -> Arc<Self> {
+        let dialer = Dialer::new(&options.endpoint, log_events!("windlass::postgres", "PostgreSQL"));
+        Arc::new(Self { options, dialer, waiters: Arc::default(), has_keyed_queues: false.into() })
+    }
+
+    /// Connects with the current login and the current certificates.
+    pub(super) async fn connect(&self) -> Result<(LoggedIn, Address)> {
+        let Options { endpoint, security, config, .. } = &self.options;
+        let (login, mut tls) = (endpoint.login().await?, security.load()?);
+        if config.get_ssl_negotiation() == SslNegotiation::Direct {
+            tls.alpn_protocols = vec![b"postgresql".into()];
+        }
+        let (tls, hosts) = (MakeRustlsConnect::new(tls), self.options.addresses());
+        let limit = LOGIN_LIMIT.max(config.get_connect_timeout().copied().unwrap_or_default());
+        let connected =
+            self.dialer.any(&hosts, limit, |host| self.connect_to(host, &login, &tls).boxed()).await;
+        connected.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => no_answer().with_source(error),
+            _ => error,
+        })
+    }
+
+    /// Connects to one host. `prefer` and `allow` try both with and without encryption.
+    async fn connect_to(
+        &self,
+        host: Address,
+        login: &Credentials,
+        tls: &MakeRustlsConnect,
+    ) -> Result<LoggedIn> {
+        let (security, mut config) = (&self.options.security, self.options.config_for(&host, login)?);
+        let tls = NamedTls { tls: tls.clone(), name: self.options.server_name(&host).to_owned() };
+        let (first, second) = security.tries(is_socket(&host.name));
+        let mut result = log_in(config.ssl_mode(first), &tls, &self.waiters).await;
+        // A certificate that fails its check must not lead to a connection without any.
+        let may_try_again = |error: &tokio_postgres::Error| {
+            refuses_transport(error) || !security.checks_certificate() && tls::explain(error).is_some()
+        };
+        if let Some(second) = second.filter(|_| result.as_ref().is_err_and(may_try_again)) {
+            let again = log_in(config.ssl_mode(second), &tls, &self.waiters).await;
+            if !again.as_ref().is_err_and(refuses_transport) {
+                result = again;
+            }
+        }
+        result.map_err(|error| classify_login(error, config.get_user().unwrap_or_default()))
+    }
+}
+
+/// Logs in and runs an empty transaction, because a pooler reports some faults only then.
+async fn log_in(
+    config: &Config,
+    tls: &NamedTls,
+    waiters: &Arc<Waiters>,
+) -> Result<LoggedIn, tokio_postgres::Error> {
+    let (client, mut connection) = config.connect(tls.clone()).await?;
+    let waiters = Arc::clone(waiters);
+    let traffic = stream::poll_fn(move |context| connection.poll_message(context)).try_for_each(move |message| {
+        match message {
+            AsyncMessage::Notification(notification) => waiters.wake(notification.payload()),
+            AsyncMessage::Notice(notice) => {
+                tracing::debug!(target: "windlass::postgres", notice = ?notice.message(), "the server sent a notice");
+            }
+            _ => {}
+        }
+        std::future::ready(Ok(()))
+    });
+    // PgBouncer would leave the name in each session, for clients that have none. A direct connection keeps its name.
+    let has_default_name = config.get_application_name() == Some(APPLICATION_NAME);
+    let begin = if has_default_name { "BEGIN; RESET application_name" } else { "BEGIN" };
+    let probe = try_join(client.batch_execute(begin), client.batch_execute("COMMIT")).boxed();
+    let traffic = match select(probe, traffic.boxed()).await {
+        Either::Left((probed, traffic)) => probed.map(|_| traffic)?,
+        // The last reply has the reason.
+        Either::Right((ended, probe)) => probe.await.map(|_| std::future::ready(ended).boxed())?,
+    };
+    Ok(LoggedIn { client, traffic, tls: tls.clone() })
+}
+
+pub(super) fn no_answer() -> Error {
+    Error::new(ErrorKind::Disconnected, "connect").with_message("the server did not respond")
+}
+
+/// Encrypts for a server whose name can differ from its address.
+#[derive(Clone)]
+pub(super) struct NamedTls {
+    pub(super) tls: MakeRustlsConnect,
+    pub(super) name: String,
+}
+
+impl MakeTlsConnect<Socket> for NamedTls {
+    type Stream = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream;
+    type TlsConnect = <MakeRustlsConnect as MakeTlsConnect<Socket>>::TlsConnect;
+    type Error = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Error;
+
+    fn make_tls_connect(&mut self, _: &str) -> Result<Self::TlsConnect, Self::Error> {
+        MakeTlsConnect::<Socket>::make_tls_connect(&mut self.tls, &self.name)
+    }
+}
+
+
+

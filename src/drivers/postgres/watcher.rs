@@ -3,19 +3,23 @@
 use std::convert::Infallible;
 use std::mem::replace;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Weak, LazyLock};
 use std::time::{Duration, Instant};
+use std::collections::HashMap;
 
 use tokio_postgres::types::Type;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::{self, Handle};
 
 use super::connection::{Connection, LIMIT};
 use super::head::Head;
-use super::pool::{POLLING, Pool};
 use super::queues::live_queues;
-use super::server::Server;
-use super::session::{Profile, Session};
+use super::session::{Server, Profile, Session};
 use crate::clock::{Clock, SystemClock, after};
-use crate::error::{Chain, Escaped, Result};
+use crate::error::{Chain, Escaped, Result, Error, ErrorKind};
+use super::waiters::Waiter;
+
+
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -156,3 +160,206 @@ async fn listen(connection: &Connection) -> Result<bool> {
     }
     Ok(is_direct)
 }
+
+// JOINED: Shares a few connections among the sources of a broker.
+
+pub(super) static SETTLING: LazyLock<Profile> =
+    LazyLock::new(|| Profile::new(LIMIT).with_indexes().without_standbys());
+
+/// If a crash of the server undoes a lease, its message is delivered again. The next settlement saves all earlier leases.
+pub(super) static FETCHING: LazyLock<Profile> =
+    LazyLock::new(|| Profile::new(LIMIT).with_indexes().without_disk());
+
+pub(super) static POLLING: LazyLock<Profile> = LazyLock::new(|| Profile::new(LIMIT).with_indexes());
+
+/// Has one connection for each source, up to a limit. Each one opens when it is needed.
+///
+/// Calls are pipelined, so none waits for a free connection. Each running call holds one clone of its `Arc`.
+pub(super) struct Pool {
+    server: Arc<Server>,
+    limit: usize,
+    state: Mutex<PoolState>,
+}
+
+#[derive(Default)]
+struct PoolState {
+    sources: usize,
+    connections: Vec<Arc<Connection>>,
+}
+
+impl Pool {
+    pub(super) fn new(server: &Arc<Server>, limit: usize) -> Self {
+        Self { server: Arc::clone(server), limit, state: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
+        self.state.lock()
+    }
+
+    pub(super) fn add_source(&self) {
+        let mut state = self.lock();
+        state.sources += 1;
+        if state.connections.len() < self.limit {
+            let profile = SETTLING.clone();
+            state.connections.push(Arc::new(Connection::new(&self.server, "consume", profile)));
+        }
+    }
+
+    /// Returns a connection that the other sources do not need. If a call still uses it, it closes after that call.
+    pub(super) fn remove_source(&self) -> Option<Connection> {
+        let mut state = self.lock();
+        state.sources -= 1;
+        let sources = state.sources;
+        let unneeded = (state.connections.len() > sources).then(|| state.connections.pop());
+        drop(state);
+        Arc::into_inner(unneeded??)
+    }
+
+    /// Returns the connection with the fewest running calls.
+    pub(super) fn least_busy(&self) -> Result<Arc<Connection>> {
+        self.lock()
+            .connections
+            .iter()
+            .min_by_key(|connection| Arc::strong_count(connection))
+            .cloned()
+            .ok_or_else(closed)
+    }
+
+    /// Returns the connection that stays while any source is open.
+    pub(super) fn first(&self) -> Result<Arc<Connection>> {
+        self.lock().connections.first().cloned().ok_or_else(closed)
+    }
+
+    /// Returns another open connection for each number, or the first one.
+    pub(super) fn in_turn(&self, number: usize) -> Result<Arc<Connection>> {
+        let state = self.lock();
+        let mut open = state.connections.iter().filter(|connection| connection.is_open()).cycle();
+        open.nth(number % self.limit).or(state.connections.first()).cloned().ok_or_else(closed)
+    }
+}
+
+pub(super) fn closed() -> Error {
+    Error::new(ErrorKind::Closed, "connect")
+}
+
+
+
+
+// JOINED: Gives each source its share of the connections and the polling of a broker.
+// JOINED:
+// JOINED: A connection works only while its runtime runs. So only the sources of one runtime share a [`Watcher`].
+
+/// The watchers of a broker.
+pub(super) struct Watchers {
+    server: Arc<Server>,
+    connections: usize,
+    by_runtime: Mutex<HashMap<runtime::Id, Weak<Watcher>>>,
+}
+
+impl Watchers {
+    pub(super) fn new(server: &Arc<Server>, connections: usize) -> Arc<Self> {
+        Arc::new(Self { server: Arc::clone(server), connections, by_runtime: Mutex::default() })
+    }
+
+    pub(super) fn join(self: &Arc<Self>, queue: &str) -> Member {
+        let (waiter, state) = (self.server.waiters.add(queue), Mutex::new(Membership::Unused));
+        Member { watchers: Arc::clone(self), queue: queue.to_owned(), waiter, state }
+    }
+
+    fn of_this_runtime(&self) -> Arc<Watcher> {
+        let (id, mut watchers) = (Handle::current().id(), self.by_runtime.lock());
+        watchers.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let watcher = Watcher::new(&self.server, self.connections);
+            watchers.retain(|_, watcher| watcher.strong_count() > 0);
+            watchers.insert(id, Arc::downgrade(&watcher));
+            watcher
+        })
+    }
+}
+
+/// The share of one source in a [`Watcher`] and its connections.
+pub(super) struct Member {
+    watchers: Arc<Watchers>,
+    queue: String,
+    waiter: Arc<Waiter>,
+    state: Mutex<Membership>,
+}
+
+enum Membership {
+    /// The first call chooses the watcher, because a source can move to another runtime after it was opened.
+    Unused,
+    Joined(Arc<Watcher>),
+    Left,
+}
+
+impl Member {
+    fn watcher(&self) -> Result<Arc<Watcher>> {
+        let mut state = self.state.lock();
+        match &*state {
+            Membership::Unused => {
+                let watcher = self.watchers.of_this_runtime();
+                watcher.pool.add_source();
+                *state = Membership::Joined(Arc::clone(&watcher));
+                Ok(watcher)
+            }
+            Membership::Joined(watcher) => Ok(Arc::clone(watcher)),
+            Membership::Left => Err(closed()),
+        }
+    }
+
+    /// Returns the connection for one call.
+    pub(super) fn connection(&self) -> Result<Arc<Connection>> {
+        self.watcher()?.pool.least_busy()
+    }
+
+    /// Notes that a fetch starts, which finds all messages that were announced so far.
+    pub(super) fn begin_fetch(&self) {
+        self.waiter.reset();
+    }
+
+    pub(super) fn lost_connections(&self) -> u64 {
+        self.watchers.server.dialer.lost_connections()
+    }
+
+    pub(super) fn note_keyed_queue(&self) {
+        self.watchers.server.has_keyed_queues.store(true, Ordering::Relaxed);
+    }
+
+    /// Ends the current wait, or the next one.
+    pub(super) fn wake(&self) {
+        self.waiter.wake();
+    }
+
+    /// Waits until the queue may have a message. Polls start at `head`. Cancel safe.
+    pub(super) async fn wait(&self, head: Option<Arc<Head>>) {
+        // The next fetch reports the error.
+        let Ok(watcher) = self.watcher() else { return };
+        tokio::select! {
+            biased;
+            () = self.waiter.wait(head) => {}
+            never = Box::pin(watcher.watch()) => match never {},
+        }
+    }
+
+    pub(super) async fn close(&self) {
+        if let Some(connection) = self.leave() {
+            connection.close().await;
+        }
+    }
+
+    /// Returns a connection that the other sources do not need.
+    fn leave(&self) -> Option<Connection> {
+        self.watchers.server.waiters.remove(&self.queue, &self.waiter);
+        let state = replace(&mut *self.state.lock(), Membership::Left);
+        if let Membership::Joined(watcher) = state { watcher.pool.remove_source() } else { None }
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+
+

@@ -6,17 +6,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use super::database::{Call, Database};
-use super::driver::SqliteDriver;
+use super::driver::{SqliteDriver, Source};
 use super::errors::Failure;
 use super::exclusive::SqliteRegistry;
-use super::jobs::Access;
-use super::leases::Source;
+use super::worker::Access;
 use super::options::{Mode, Options};
 use super::{browse, changes, keyed, limits, publisher, queues, schema};
-use crate::broker::backend::{
-    Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration,
-    Reservation, StorageKey, Survey, Tools, View, Visitor,
-};
+use crate::broker::backend::{Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration, Reservation, StorageKey, Survey, Tools, View, Visitor};
 use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats};
 use crate::clock::SystemClock;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -26,6 +22,8 @@ use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
+
+
 
 struct SqliteBackend {
     database: Arc<Database>,

@@ -3,14 +3,17 @@
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread::JoinHandle;
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
 
 use super::LOG;
-use super::jobs::Jobs;
+use super::worker::Jobs;
+
+
 
 /// Rings once after each [`arm`](Self::arm), so a busy file causes no flood. It does not open the log.
 pub(super) struct Bell {

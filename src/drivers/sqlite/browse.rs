@@ -9,8 +9,8 @@ use rusqlite::OptionalExtension;
 
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
-use super::jobs::Access;
-use super::keyed::{self, PARKING, turns};
+use super::worker::Access;
+use super::keyed::{self, PARKING};
 use super::message::{Stored, select_ready};
 use super::priorities::{self, select_urgent};
 use super::progress;
@@ -18,6 +18,8 @@ use super::transaction::Transaction;
 use crate::broker::backend::{Part, Presence, StorageKey, Survey, Visitor};
 use crate::broker::{ListedQueue, QueueStats};
 use crate::error::Result;
+
+
 
 const LIST: &str = "SELECT name FROM windlass_queues WHERE expires_at IS NULL OR expires_at > ?1";
 
@@ -145,7 +147,7 @@ pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
             transaction.prepare(OLDEST_IN_FLIGHT)?.query_row((&queue, now), |row| row.get(0))?;
         let keys = keyed::count(transaction, &queue)?;
         // Without a consumer, no message gets its turn.
-        let unattended = age(turns::next_due(transaction.connection, &queue)?, now)
+        let unattended = age(keyed::next_due(transaction.connection, &queue)?, now)
             .min(keys.as_ref().and_then(|keys| keys.oldest));
         let oldest_other = age(in_flight, now).max(unattended);
         let retry = transaction.prepare(OLDEST_RETRY)?.query_row((&queue, now), |row| row.get(0))?;

@@ -1,7 +1,7 @@
 //! Changes waiting messages by their numbers, without a delivery.
 
 use super::database::{Call, Database};
-use super::jobs::Access;
+use super::worker::Access;
 use crate::broker::backend::{Change, Hold, StorageKey};
 use crate::error::Result;
 

@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use super::errors::{Failure, Outcome};
-use super::leases::Source;
+use super::driver::Source;
 use super::transaction::Transaction;
 use super::{LOG, clock, wal};
 use crate::engine::{Check, Findings};
 use crate::error::Escaped;
+
 
 pub(super) fn check(transaction: &mut Transaction<'_>, source: &Source, check: Check) -> Outcome<Findings> {
     let (Source { queue, dead_letters, .. }, mut findings) = (source, Findings::default());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::errors::{Failure, Outcome};
-use super::jobs::{Access, Jobs, Ticket, Work};
+use super::worker::{Access, Jobs, Ticket, Work};
 use super::options::{LOCK_LIMIT, Options};
 use super::queues;
 use super::thread::WorkerThread;
@@ -15,6 +15,8 @@ use super::transaction::Transaction;
 use crate::clock::{Clock, SystemClock, after, within};
 use crate::drivers::shared::exclusive::revival::LiveOwners;
 use crate::error::{Error, Result};
+
+
 
 /// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.
 const SOURCE_LIMIT: Duration = Duration::from_secs(8);

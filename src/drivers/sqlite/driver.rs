@@ -1,25 +1,35 @@
 //! Fetches and settles the messages of one source.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, Duration};
 
 use uuid::Uuid;
+use parking_lot::{Mutex, MutexGuard};
+use rusqlite::Params;
+use tokio::sync::Notify;
+use rustc_hash::FxHashMap;
 
 use super::database::{Call, Database};
-use super::errors::Outcome;
-use super::jobs::Access;
-use super::leases::{Change, Source};
-use super::message::{Stored, Token};
-use super::transaction::Transaction;
-use super::{checks, progress, retention};
-use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
+use super::errors::{Outcome, Failure};
+use super::worker::{Access, Jobs};
+use super::message::{Stored, Token, Mark, select_ready};
+use super::transaction::{Transaction, millis};
+use super::{checks, progress, retention, keyed, queues};
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::drivers::shared::progress::ProgressWriter;
 use crate::drivers::shared::retention::Retention;
 use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::engine::{Action, Check, Driver, Fetch, Findings, RetryStore, SourceFacts};
-use crate::error::Result;
+use crate::error::{Result, Error, ErrorKind};
 use crate::message::Message;
-use crate::source::{Capabilities, Destination, Nack, Settlement};
+use crate::source::{Capabilities, Destination, Nack, Settlement, LastKeyFacts, json};
+use super::priorities::{self, select_urgent};
+use crate::broker::backend::View;
+use crate::clock::backoff::Backoff;
+use crate::codec::queue::{missing, taken};
+use crate::drivers::shared::exclusive::Ownership;
+
+
 
 /// The number of messages for one job, which then holds the write lock for a few milliseconds.
 const LARGEST_JOB: usize = 1_000;
@@ -149,3 +159,352 @@ impl Driver for SqliteDriver {
         Ok(())
     }
 }
+
+// JOINED: Leases and settles the messages of one source. Runs on the thread of the worker.
+
+/// The delays of messages whose handler succeeded and did not commit.
+const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));
+
+const READY: &str = select_ready!("due_at <= ?2");
+const URGENT: &str = select_urgent!("urgent.due_at <= ?2");
+const LEASE: &str =
+    "INSERT OR REPLACE INTO windlass_leases (number, delivery, ends_at, unsettled) VALUES (?1, ?2, ?3, ?4)";
+const EXTEND: &str = "UPDATE windlass_leases SET ends_at = ?3 WHERE number = ?1 AND delivery = ?2";
+const END_LEASE: &str = "DELETE FROM windlass_leases WHERE number = ?1 AND delivery = ?2";
+const DELETE: &str = "DELETE FROM windlass_messages WHERE number = ?1";
+
+/// A requeue within the lease does not count as an unsettled delivery. `?4` is the stored end of a lease that still holds.
+const REQUEUE: &str = "
+UPDATE windlass_leases SET delivery = NULL, ends_at = 0, unsettled = unsettled - (ends_at > ?3 OR ends_at IS ?4)
+WHERE number = ?1 AND delivery = ?2";
+
+/// Each renewal repeats the mark, and SQLite would write the whole row again.
+const MARK: &str = "
+UPDATE windlass_messages SET attempt = ?2, properties = ?3
+WHERE number = ?1 AND (attempt IS NOT ?2 OR properties IS NOT ?3)";
+
+const MOVE: &str = "
+UPDATE windlass_messages
+SET queue = ?2, due_at = ?3 + ?4, delay = ?4, attempt = ?5, properties = CASE WHEN ?6 THEN properties ELSE ?7 END
+WHERE number = ?1";
+
+/// The part of a driver that its jobs use.
+pub(super) struct Source {
+    pub(super) queue: String,
+    pub(super) dead_letters: String,
+    /// False if the user has chosen the dead-letter queue.
+    pub(super) creates_dead_letters: bool,
+    is_owner: bool,
+    pub(super) lease: Duration,
+    pub(super) woken: Arc<Notify>,
+    pub(super) keys: LastKeyFacts,
+    in_flight: Mutex<InFlight>,
+}
+
+/// The messages that one fetch has leased so far.
+struct Batch {
+    request: Fetch,
+    delivery: i64,
+    messages: Vec<Stored>,
+    bytes: usize,
+}
+
+impl Batch {
+    fn has_room(&self) -> bool {
+        self.messages.len() < self.request.max
+            && (self.bytes < self.request.bytes || self.messages.is_empty())
+    }
+}
+
+/// An action in the form in which the worker carries it out.
+pub(super) enum Change {
+    Remove,
+    Requeue(Option<Mark>),
+    Extend(Option<Mark>),
+    /// The engine changes only the attempt and the headers of a copy, so the row keeps its id and its body.
+    Retry {
+        delay: Duration,
+        attempt: u32,
+        properties: Option<String>,
+    },
+    DeadLetter {
+        properties: Option<String>,
+    },
+    /// Retries a claimed message, unless the transaction of the handler has deleted it.
+    RetryUncommitted,
+}
+
+impl Change {
+    pub(super) fn new(token: &Token, action: &Action) -> Result<Self> {
+        Ok(match action {
+            Action::Remove if token.needs_commit() => Self::RetryUncommitted,
+            Action::Remove => Self::Remove,
+            Action::Requeue => Self::Requeue(token.mark()?),
+            Action::Extend => Self::Extend(token.mark()?),
+            Action::Retry { message, delay } => {
+                let properties = json::write(&message.with_error_header())?;
+                Self::Retry { delay: *delay, attempt: message.attempt(), properties }
+            }
+            Action::DeadLetter(message) => Self::DeadLetter { properties: json::write(message)? },
+        })
+    }
+}
+
+impl Source {
+    pub(super) fn new(database: &Database, View { queue, options }: View<'_>, lease: Duration) -> Self {
+        Self {
+            queue: queue.to_owned(),
+            dead_letters: options.dead_letters_of(queue),
+            creates_dead_letters: options.dead_letter_queue.is_none(),
+            is_owner: false,
+            lease,
+            woken: Arc::default(),
+            keys: LastKeyFacts::default(),
+            in_flight: Mutex::new(InFlight::new(Arc::clone(&database.jobs), lease)),
+        }
+    }
+
+    pub(super) fn exclusive(database: &Database, ownership: &Ownership) -> Self {
+        let source = Self::new(
+            database,
+            View { queue: &ownership.queue, options: &Default::default() },
+            ownership.lease,
+        );
+        Self { dead_letters: ownership.dead_letter_queue(), is_owner: true, ..source }
+    }
+
+    fn in_flight(&self) -> MutexGuard<'_, InFlight> {
+        self.in_flight.lock()
+    }
+
+    fn new_lease(&self, transaction: &Transaction<'_>, delivery: i64) -> Lease {
+        Lease {
+            delivery,
+            stored_end: transaction.now + millis(self.lease),
+            end: after(SystemClock.now(), self.lease),
+        }
+    }
+
+    /// Stores the new end of a lease. Returns the number of changed rows.
+    fn extend(&self, transaction: &Transaction<'_>, number: i64, lease: Lease) -> Outcome<usize> {
+        let rows = transaction.execute(EXTEND, (number, lease.delivery, lease.stored_end))?;
+        if rows > 0 {
+            self.in_flight().insert(number, lease);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the corrected lease of a message that looks ready, although this source still holds it.
+    fn running_lease(&self, transaction: &Transaction<'_>, stored: &Stored) -> Option<Lease> {
+        let ends_at = stored.ends_at?;
+        let now = SystemClock.now();
+        let lease = self.in_flight().get(stored.number, now).filter(|lease| lease.stored_end == ends_at)?;
+        Some(Lease { stored_end: transaction.now + millis(lease.end - now), ..lease })
+    }
+
+    /// Fails if the queue is missing, or belongs to another source.
+    pub(super) fn check_queue(
+        &self,
+        transaction: &mut Transaction<'_>,
+        operation: &'static str,
+    ) -> Outcome<()> {
+        if !self.is_owner && transaction.has_owner(&self.queue)? {
+            // An open source goes on when its queue is back.
+            return Err(Failure::Rejected(taken(operation, &self.queue).with_transient(operation != "open")));
+        }
+        transaction.check_queue(operation, &self.queue)
+    }
+
+    /// Leases the first ready messages, by priority. If there are none, the worker wakes this source when there may be one.
+    pub(super) fn lease(
+        &self,
+        transaction: &mut Transaction<'_>,
+        request: Fetch,
+        delivery: i64,
+    ) -> Outcome<Vec<Stored>> {
+        let (queue, now) = (&*self.queue, transaction.now);
+        self.check_queue(transaction, "receive")?;
+        transaction.follow_clock(queue)?;
+        let (keys, may_fetch) = keyed::promote(transaction, queue)?;
+        self.keys.set(keys);
+        if !may_fetch {
+            self.woken.notify_one();
+            return Ok(Vec::new());
+        }
+        self.in_flight().clean_up(SystemClock.now());
+        let mut batch = Batch { request, delivery, messages: Vec::new(), bytes: 0 };
+        let mut level = priorities::highest(transaction, queue)?;
+        while let Some(priority) = level.filter(|_| batch.has_room()) {
+            self.fill(transaction, &mut batch, URGENT, (queue, now, priority))?;
+            level = priorities::next_below(transaction, queue, priority)?;
+        }
+        // If there is room, each ready message with a priority has a lease by now.
+        self.fill(transaction, &mut batch, READY, (queue, now))?;
+        if batch.messages.is_empty() {
+            transaction.waiters.add(transaction.connection, queue, &self.woken, now)?;
+        }
+        Ok(batch.messages)
+    }
+
+    /// Leases the messages that a statement selects, and adds them to the batch until that is full.
+    fn fill(
+        &self,
+        transaction: &Transaction<'_>,
+        batch: &mut Batch,
+        statement: &str,
+        values: impl Params,
+    ) -> Outcome<()> {
+        let (first, mut running) = (batch.messages.len(), Vec::new());
+        let mut select = transaction.prepare(statement)?;
+        let mut rows = select.query(values)?;
+        while batch.has_room()
+            && let Some(row) = rows.next()?
+        {
+            let stored = Stored::read(row)?;
+            if let Some(lease) = self.running_lease(transaction, &stored) {
+                running.push((stored.number, lease));
+            } else {
+                batch.bytes += stored.size();
+                batch.messages.push(stored);
+            }
+        }
+        drop(rows);
+        for (number, lease) in running {
+            self.extend(transaction, number, lease)?;
+        }
+        let mut insert = transaction.prepare(LEASE)?;
+        let lease = self.new_lease(transaction, batch.delivery);
+        for stored in &batch.messages[first..] {
+            insert.execute((
+                stored.number,
+                lease.delivery,
+                lease.stored_end,
+                stored.unsettled.saturating_add(1),
+            ))?;
+            self.in_flight().insert(stored.number, lease);
+        }
+        Ok(())
+    }
+
+    pub(super) fn settle(
+        &self,
+        transaction: &mut Transaction<'_>,
+        token: &Token,
+        change: &Change,
+    ) -> Outcome<Result<()>> {
+        let (&Token { number, delivery, .. }, now) = (token, transaction.now);
+        if matches!(change, Change::DeadLetter { .. }) && !transaction.has_queue(&self.dead_letters)? {
+            if !self.creates_dead_letters {
+                return Ok(Err(missing("dead-letter", &self.dead_letters)));
+            }
+            queues::insert(transaction, &self.dead_letters)?;
+        }
+        let leases = match change {
+            Change::Extend(_) => self.extend(transaction, number, self.new_lease(transaction, delivery))?,
+            Change::Requeue(_) => {
+                let own_end = self.in_flight().get(number, SystemClock.now()).map(|lease| lease.stored_end);
+                transaction.execute(REQUEUE, (number, delivery, now, own_end))?
+            }
+            _ => transaction.execute(END_LEASE, (number, delivery))?,
+        };
+        let stale = || Error::new(ErrorKind::Stale, "settle");
+        if leases == 0 {
+            let exists = "SELECT 1 FROM windlass_messages WHERE number = ?1";
+            let has_handler_acked = token.is_claimed() && !transaction.prepare(exists)?.exists([number])?;
+            return Ok(if has_handler_acked { Ok(()) } else { Err(stale()) });
+        }
+        if let Change::Extend(Some(mark)) | Change::Requeue(Some(mark)) = change {
+            transaction.execute(MARK, (number, mark.attempt, &mark.properties))?;
+        }
+        if !matches!(change, Change::Extend(_)) {
+            self.in_flight().remove(number);
+            if self.keys.get().max_per_key.is_some() {
+                transaction.waiters.expect(&self.queue, now);
+            }
+        }
+        let mut move_to = |queue: &str, delay, attempt: u32, properties: Option<&Option<String>>| {
+            let (delay, keeps_properties) = (millis(delay), properties.is_none());
+            transaction.waiters.expect(queue, now + delay);
+            transaction.execute(MOVE, (number, queue, now, delay, attempt, keeps_properties, properties))
+        };
+        match change {
+            Change::Extend(_) => {}
+            Change::Retry { delay, attempt, properties } => {
+                _ = move_to(&self.queue, *delay, *attempt, Some(properties))?
+            }
+            Change::DeadLetter { properties } => {
+                _ = move_to(&self.dead_letters, Duration::ZERO, 1, Some(properties))?
+            }
+            Change::RetryUncommitted => {
+                move_to(
+                    &self.queue,
+                    UNCOMMITTED.delay(token.attempt, 0),
+                    token.attempt.saturating_add(1),
+                    None,
+                )?;
+                let text = "the handler called `sqlite::claim`, but did not commit the ack; insert into \
+                            `windlass_ack` in your transaction, and commit before the handler returns";
+                return Ok(Err(stale().with_message(text)));
+            }
+            Change::Requeue(_) => transaction.waiters.expect(&self.queue, now),
+            Change::Remove => _ = transaction.execute(DELETE, [number])?,
+        }
+        Ok(Ok(()))
+    }
+}
+
+
+
+
+// JOINED: Remembers the leases of one source, so that it does not take its own running messages again.
+// JOINED:
+// JOINED: The file has their ends by the wall clock, which jumps when a laptop wakes up. Renewals follow the monotonic clock.
+
+pub(super) struct InFlight {
+    jobs: Arc<Jobs>,
+    length: Duration,
+    /// The leases by the numbers of their messages.
+    leases: FxHashMap<i64, Lease>,
+    next_cleanup: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Lease {
+    pub(super) delivery: i64,
+    /// The `ends_at` that this source has written. Another value shows that an operator has ended the lease.
+    pub(super) stored_end: i64,
+    pub(super) end: Instant,
+}
+
+impl InFlight {
+    pub(super) fn new(jobs: Arc<Jobs>, length: Duration) -> Self {
+        Self { jobs, length, leases: FxHashMap::default(), next_cleanup: None }
+    }
+
+    pub(super) fn insert(&mut self, number: i64, lease: Lease) {
+        self.leases.insert(number, lease);
+    }
+
+    pub(super) fn remove(&mut self, number: i64) {
+        self.leases.remove(&number);
+    }
+
+    /// Returns the lease of a message with its real end, unless that has passed.
+    pub(super) fn get(&self, number: i64, now: Instant) -> Option<Lease> {
+        let lease = self.leases.get(&number)?;
+        let end = self.jobs.lock_waits().prolong(lease.end, self.length);
+        (now < end).then_some(Lease { end, ..*lease })
+    }
+
+    /// Forgets the leases that have ended without a settlement.
+    pub(super) fn clean_up(&mut self, now: Instant) {
+        if self.next_cleanup.is_none_or(|due| due <= now) {
+            self.next_cleanup = Some(after(now, self.length));
+            let waits = self.jobs.lock_waits();
+            self.leases.retain(|_, lease| now < waits.prolong(lease.end, self.length));
+        }
+    }
+}
+
+
+

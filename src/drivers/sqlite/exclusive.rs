@@ -6,11 +6,13 @@ use rusqlite::OptionalExtension;
 
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::jobs::Access;
+use super::worker::Access;
 use super::transaction::{Transaction, millis};
-use super::{clock, migrations, queues};
+use super::{clock, schema, queues};
 use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::Result;
+
+
 
 const ACQUIRE: &str = "INSERT OR IGNORE INTO windlass_queues (name, owner, lease, expires_at, topic) VALUES (?1, ?2, ?3, ?4 + ?3, ?5)";
 const RENEW: &str =
@@ -33,7 +35,7 @@ impl Registry for SqliteRegistry {
         let wanted = ownership.clone();
         let acquired = self.0.run(call, move |transaction| {
             let Ownership { queue, topic, owner, lease } = &wanted;
-            migrations::apply(transaction.connection)?;
+            schema::apply(transaction.connection)?;
             clock::follow_for_owners(transaction)?;
             queues::delete_if_expired(transaction, queue)?;
             transaction.execute(ACQUIRE, (queue, owner, millis(*lease), transaction.now, topic))?;

@@ -1,22 +1,28 @@
 //! Creates, converts and counts keyed queues. `keyed/schema.sql` has the design.
 
-mod conversion;
-pub(super) mod turns;
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use rusqlite::{Connection, OptionalExtension};
+use rusqlite::{Connection, OptionalExtension, Row};
+use rusqlite::types::Value;
 
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
-use super::jobs::Access;
+use super::worker::Access;
 use super::transaction::Transaction;
-use super::{migrations, queues};
+use super::{schema, queues};
 use crate::broker::backend::{KeyCounts, RetryingKey};
 use crate::codec::queue::{dead_letter_queue, taken};
 use crate::drivers::shared::escaping;
 use crate::error::Result;
+use crate::drivers::sqlite::errors::Outcome;
+use crate::drivers::sqlite::transaction::Transaction;
+use crate::drivers::sqlite::clock::TOLERANCE_MS;
+use crate::drivers::sqlite::priorities;
+use crate::source::KeyFacts;
+
+
 
 /// The milliseconds by which the times of a parked message are too large: 5,000 years.
 pub(super) const PARKING: i64 = 157_680_000_000_000;
@@ -90,14 +96,14 @@ fn prepare(transaction: &Transaction<'_>, operation: &'static str, queue: &str) 
         return Err(Failure::Rejected(taken(operation, queue)));
     }
     transaction.connection.execute_batch(&expand(include_str!("keyed/schema.sql")))?;
-    migrations::apply(transaction.connection)
+    schema::apply(transaction.connection)
 }
 
 pub(super) async fn create(database: &Database, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
     const OPERATION: &str = "create keyed queue";
     let queue = queue.to_owned();
     let created = database.run(Call::new(OPERATION, Access::Create), move |transaction| {
-        migrations::apply(transaction.connection)?;
+        schema::apply(transaction.connection)?;
         prepare(transaction, OPERATION, &queue)?;
         if !transaction.has_queue(&queue)? {
             queues::insert(transaction, &queue)?;
@@ -124,7 +130,7 @@ pub(super) async fn convert(database: &Database, queue: &str, max_per_key: Optio
     begun.await?;
     loop {
         let name = queue.to_owned();
-        if !database.run(CALL, move |transaction| conversion::conversion_step(transaction, &name)).await? {
+        if !database.run(CALL, move |transaction| conversion_step(transaction, &name)).await? {
             return Ok(());
         }
     }
@@ -171,3 +177,209 @@ fn retrying(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option<Retryi
     });
     Ok(found.optional()?)
 }
+
+// JOINED: Parks or unparks the backlog of a queue in short steps. Each fetch takes one, too, so any consumer finishes a conversion.
+
+const NEXT_BOOKMARK: &str = "SELECT min(number) - 1 FROM (SELECT number FROM windlass_messages WHERE number <= ?1 ORDER BY number DESC LIMIT 2000)";
+
+/// Goes backwards, so that consumers of earlier versions still take the oldest messages meanwhile. A message in flight is
+/// parked, too, and keeps its lease. So it waits for its turn if it returns.
+const PARK: &str = "
+UPDATE windlass_messages NOT INDEXED SET
+    message_key = {KEY}, turn = 1 + (turn IS NULL AND stored_at IS NULL AND attempt = 1 AND delay > 0),
+    stored_at = coalesce(stored_at, due_at - delay), due_at = due_at + {PARKING}, delay = delay + {PARKING}
+WHERE number > ?2 AND number <= ?3 AND queue = ?1 AND coalesce(turn, 0) = 0 AND {KEY} IS NOT NULL";
+
+/// For the messages that have their turn, each of which stays ahead of its line, and then for the parked ones.
+const UNPARK: [&str; 2] = [
+    "UPDATE windlass_messages SET message_key = NULL, turn = NULL, due_at = min(due_at, coalesce((
+        SELECT due_at - {PARKING} FROM windlass_messages AS next INDEXED BY windlass_messages_turn
+        WHERE queue = ?1 AND message_key = windlass_messages.message_key AND turn < 2 AND turn = 1 ORDER BY number LIMIT 1
+    ), due_at)) WHERE number IN (
+        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at < {PARKING} AND turn = 0 LIMIT 2000
+    )",
+    "UPDATE windlass_messages SET message_key = NULL, turn = NULL, due_at = due_at - {PARKING}, delay = delay - {PARKING}
+    WHERE number IN (
+        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at >= {PARKING} AND turn > 0 ORDER BY due_at LIMIT 2000
+    )",
+];
+
+/// Takes one step. Returns false if no conversion is left.
+fn conversion_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
+    let Settings { max_per_key, converting: Some(bookmark) } = Settings::read(transaction.connection, queue)?
+    else {
+        return Ok(false);
+    };
+    let next = match max_per_key {
+        Some(_) => park(transaction, queue, bookmark)?,
+        None => unpark(transaction, queue, bookmark)?,
+    };
+    transaction.execute("UPDATE windlass_queues SET converting = ?2 WHERE name = ?1", (queue, next))?;
+    Ok(next.is_some())
+}
+
+fn park(transaction: &Transaction<'_>, queue: &str, bookmark: i64) -> Outcome<Option<i64>> {
+    let next: Option<i64> = transaction.prepare(NEXT_BOOKMARK)?.query_row([bookmark], |row| row.get(0))?;
+    transaction.execute(&expand(PARK), (queue, next, bookmark))?;
+    Ok(next)
+}
+
+/// The bookmark becomes 0 when no message has a turn any more.
+fn unpark(transaction: &Transaction<'_>, queue: &str, bookmark: i64) -> Outcome<Option<i64>> {
+    let [active, parked] = UNPARK.map(expand);
+    if bookmark > 0 && transaction.execute(&active, [queue])? > 0 {
+        return Ok(Some(bookmark));
+    }
+    if transaction.execute(&parked, [queue])? > 0 {
+        return Ok(Some(0));
+    }
+    transaction.execute("DELETE FROM windlass_notes WHERE queue = ?1", [queue])?;
+    Ok(None)
+}
+
+
+
+
+// JOINED: Gives the free turns of the noted keys to their next messages.
+
+/// The number of keys that a fetch looks at. It is twice as many as the notes that a fetch can cause.
+const MAX_KEYS: usize = 2_000;
+
+const NOTES: &str = "
+SELECT due_at, number, message_key FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2 ORDER BY due_at, number";
+
+/// The parked messages with the priority `?3` that are due, in the form of notes.
+const URGENT: &str = "
+SELECT urgent.due_at, number, message_key FROM windlass_priorities AS urgent INDEXED BY windlass_priorities_due
+CROSS JOIN windlass_messages NOT INDEXED USING (number)
+WHERE urgent.queue = ?1 AND priority = ?3 AND urgent.due_at BETWEEN ?4 AND ?2 + ?4
+ORDER BY urgent.due_at, urgent.number";
+
+const DELETE_NOTES: &str = "DELETE FROM windlass_notes WHERE queue = ?1 AND (due_at, number) <= (?2, ?3)";
+const FIRST_NOTE: &str = "SELECT due_at FROM windlass_notes WHERE queue = ?1 ORDER BY due_at, number LIMIT 1";
+
+/// Only the note of a delayed message belongs in the future. Any other shows that the clock was set back.
+const FOLLOW_CLOCK: &str = "
+UPDATE OR REPLACE windlass_notes SET due_at = ?2 WHERE queue = ?1 AND (due_at, number) IN (
+    SELECT due_at, number FROM (
+        SELECT due_at, number FROM windlass_notes WHERE queue = ?1 AND due_at > ?2 + ?3 ORDER BY due_at LIMIT 32
+    ) AS note WHERE NOT EXISTS (SELECT 1 FROM windlass_messages WHERE number = note.number AND turn = 2)
+)";
+
+/// The messages that have their turn, and then the line.
+const LINE: &str = "
+SELECT turn, due_at, number FROM windlass_messages INDEXED BY windlass_messages_turn
+WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn < 2 ORDER BY turn, number";
+
+const JOINING: &str = "
+SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_later
+WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn = 2 AND due_at <= ?3 ORDER BY due_at, number";
+
+/// At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
+///
+/// SQLite writes a whole row again, body and all, unless its size stays the same. The two times lose 10 bytes here, so the JSON
+/// of a large message gains as many spaces.
+const PROMOTE: &str = "
+UPDATE windlass_messages SET
+    turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END),
+    properties = CASE
+        WHEN length(body) > 8000 AND delay = ?3 AND typeof(properties) = 'text' THEN properties || printf('%10s', '')
+        ELSE properties
+    END
+WHERE number = ?1";
+
+/// The time and the number of a message, and its key.
+type Note = (i64, i64, Value);
+
+/// Prepares a fetch. Returns the facts about the keys, and false if the fetch must wait for a conversion.
+pub(super) fn promote(
+    transaction: &mut Transaction<'_>,
+    queue: &str,
+) -> Outcome<(KeyFacts, bool)> {
+    let Settings { max_per_key, converting } = Settings::read(transaction.connection, queue)?;
+    let is_converting = converting.is_some() && conversion_step(transaction, queue)?;
+    let Some(limit) = max_per_key.filter(|_| !is_converting) else {
+        return Ok((KeyFacts::of_broker(max_per_key, false), !is_converting));
+    };
+    while transaction.execute(FOLLOW_CLOCK, (queue, transaction.now, TOLERANCE_MS))? > 0 {}
+    let mut select = transaction.prepare(NOTES)?;
+    let mut notes: Vec<Note> = select
+        .query_map((queue, transaction.now), read_note)?
+        .take(MAX_KEYS)
+        .collect::<rusqlite::Result<_>>()?;
+    if let Some((due_at, number, _)) = notes.last() {
+        transaction.execute(DELETE_NOTES, (queue, due_at, number))?;
+    }
+    if notes.len() == MAX_KEYS {
+        notes.extend(most_urgent(transaction, queue)?);
+    }
+    let mut update = transaction.prepare(PROMOTE)?;
+    for (.., key) in &notes {
+        for (_, number) in next_in_line(transaction, queue, key, limit as usize)? {
+            update.execute((number, transaction.now, PARKING))?;
+        }
+    }
+    Ok((KeyFacts::of_broker(max_per_key, oldest_in_line(transaction, queue)?.is_some()), true))
+}
+
+/// Returns the keys of the most urgent parked messages, which must not wait for a backlog of notes before their own.
+fn most_urgent(transaction: &Transaction<'_>, queue: &str) -> Outcome<Vec<Note>> {
+    let (mut notes, mut level) = (Vec::new(), priorities::highest(transaction, queue)?);
+    while let Some(priority) = level.filter(|_| notes.len() < MAX_KEYS) {
+        let mut select = transaction.prepare(URGENT)?;
+        let found = select.query_map((queue, transaction.now, priority, PARKING), read_note)?;
+        for note in found.take(MAX_KEYS - notes.len()) {
+            notes.push(note?);
+        }
+        level = priorities::next_below(transaction, queue, priority)?;
+    }
+    Ok(notes)
+}
+
+/// Reads a note. Another program can store a key that is no valid UTF-8, which must not stop the queue.
+fn read_note(row: &Row<'_>) -> rusqlite::Result<Note> {
+    let bytes = row.get_ref(2)?.as_bytes()?;
+    let key =
+        str::from_utf8(bytes).map_or_else(|_| Value::Blob(bytes.into()), |text| Value::Text(text.into()));
+    Ok((row.get(0)?, row.get(1)?, key))
+}
+
+/// Returns the times and the numbers of the messages that get the free turns of a key.
+///
+/// Numbers order the line. Times decide only where a delayed message joins it.
+fn next_in_line(
+    transaction: &Transaction<'_>,
+    queue: &str,
+    key: &Value,
+    limit: usize,
+) -> Outcome<Vec<(i64, i64)>> {
+    let mut free = limit;
+    let mut next = Vec::new();
+    for row in transaction.prepare(LINE)?.query_map((queue, key), |row| row.try_into())?.take(limit) {
+        match row? {
+            (0_i64, _, _) => free -= 1,
+            (_, due_at, number) => next.push((due_at, number)),
+        }
+    }
+    let values = (queue, key, transaction.now + PARKING);
+    for row in transaction.prepare(JOINING)?.query_map(values, |row| row.try_into())?.take(free) {
+        next.push(row?);
+    }
+    next.sort_unstable();
+    next.truncate(free);
+    Ok(next)
+}
+
+/// Returns the time from which a fetch has work to do for the keys of a queue.
+pub(super) fn next_due(connection: &Connection, queue: &str) -> Outcome<Option<i64>> {
+    Ok(match Settings::read(connection, queue)? {
+        Settings { converting: Some(_), .. } => Some(0),
+        Settings { max_per_key: None, .. } => None,
+        _ => connection.prepare_cached(FIRST_NOTE)?.query_row([queue], |row| row.get(0)).optional()?,
+    })
+}
+
+
+

@@ -6,12 +6,14 @@ use rusqlite::OptionalExtension;
 
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::jobs::Access;
-use super::migrations;
+use super::worker::Access;
+use super::schema;
 use super::transaction::Transaction;
 use crate::broker::backend::{Grant, Pause, Reservation, Schedule};
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
+
+
 
 const READ: &str = "SELECT last_slot FROM windlass_limits WHERE name = ?1";
 const WRITE: &str = "INSERT OR REPLACE INTO windlass_limits VALUES (?1, ?2)";
@@ -32,7 +34,7 @@ async fn create_tables(database: &Database) -> Result<()> {
     let exists = database.run_if_created(Call::of_source(Reservation::OPERATION, Access::Read), |_| Ok(()));
     if exists.await?.is_none() {
         let call = Call::of_source(Reservation::OPERATION, Access::Create);
-        database.run(call, |transaction| migrations::apply(transaction.connection)).await?;
+        database.run(call, |transaction| schema::apply(transaction.connection)).await?;
     }
     Ok(())
 }

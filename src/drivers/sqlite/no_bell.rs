@@ -4,7 +4,8 @@ use std::io::{ErrorKind, Result};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::jobs::Jobs;
+use super::worker::Jobs;
+
 
 pub(super) enum Bell {}
 

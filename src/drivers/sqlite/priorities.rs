@@ -4,8 +4,7 @@
 //! alone, so a queue without priorities pays one lookup for each fetch.
 
 use super::errors::{Failure, Outcome};
-use super::migrations;
-use super::schema::FIX;
+use super::schema::{self, FIX};
 use super::transaction::Transaction;
 use crate::error::{Error, ErrorKind};
 
@@ -34,7 +33,7 @@ SELECT number, queue, ?1, due_at FROM windlass_messages WHERE number = last_inse
 
 /// Returns false for a file of an earlier release that could not be migrated.
 pub(super) fn are_stored(transaction: &Transaction<'_>) -> Outcome<bool> {
-    migrations::has(transaction.connection, "windlass_priorities")
+    schema::has(transaction.connection, "windlass_priorities")
 }
 
 /// Returns the refusal of a priority, for a file that does not [store](are_stored) them.

@@ -7,11 +7,13 @@ use rusqlite::OptionalExtension;
 
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::jobs::Access;
+use super::worker::Access;
 use super::transaction::Transaction;
 use crate::broker::backend::{Retries, Totals};
 use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
+
+
 
 const ADD: &str = "
 INSERT OR REPLACE INTO windlass_progress

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::jobs::Access;
+use super::worker::Access;
 use super::keyed::{INSERT_PARKED, Settings};
 use super::priorities;
 use super::transaction::{Transaction, millis};
@@ -14,6 +14,7 @@ use crate::codec::queue::is_dead_letter_queue;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, json};
+
 
 const INSERT: &str = "INSERT INTO windlass_messages (queue, due_at, delay, id, properties, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 

@@ -2,8 +2,8 @@
 
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
-use super::jobs::Access;
-use super::migrations;
+use super::worker::Access;
+use super::schema;
 use super::transaction::Transaction;
 use crate::codec::queue::{dead_letter_queue, taken};
 use crate::drivers::shared::exclusive::revival::{LiveOwners, warn_of_revival};
@@ -29,7 +29,7 @@ const REVIVE: &str = "UPDATE windlass_queues SET expires_at = ?2 + lease WHERE n
 pub(super) async fn create(database: &Database, queue: &str) -> Result<()> {
     let queues = [queue.to_owned(), dead_letter_queue(queue)];
     let created = database.run(Call::new("create queue", Access::Create), move |transaction| {
-        migrations::apply(transaction.connection)?;
+        schema::apply(transaction.connection)?;
         if transaction.has_owner(&queues[0])? {
             return Err(Failure::Rejected(taken("create queue", &queues[0])));
         }

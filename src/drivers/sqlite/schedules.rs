@@ -1,7 +1,7 @@
 //! Remembers the first start of a schedule.
 
 use super::database::{Call, Database};
-use super::jobs::Access;
+use super::worker::Access;
 use crate::broker::backend::{RegisterSchedule, Registration};
 use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::Result;

@@ -14,12 +14,13 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::LOG;
-use super::jobs::Jobs;
+use super::worker::{Jobs, Worker};
 use super::options::Options;
-use super::worker::Worker;
 use crate::clock::{SystemClock, within};
 use crate::drivers::shared::thread_logs::with_logs;
 use crate::error::{Error, ErrorKind, Result};
+
+
 
 /// The longest wait for the worker to close its file. It needs a few milliseconds, unless the disk hangs.
 const CLOSE_LIMIT: Duration = Duration::from_secs(8);

@@ -1,14 +1,17 @@
 //! The view that a job has of its transaction.
 
 use std::time::{Duration, UNIX_EPOCH};
+use std::path::Path;
 
 use rusqlite::{CachedStatement, Connection, Params};
 
 use super::errors::{Failure, Outcome};
-use super::options::Options;
+use super::options::{Options, Mode};
 use super::waiters::Waiters;
-use super::{clock, space};
+use super::{clock, wal};
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
+
+
 
 /// Returns the time as the tables store it.
 pub(super) fn now() -> i64 {
@@ -85,7 +88,7 @@ impl<'a> Transaction<'a> {
     pub(super) fn reserve(&mut self, bytes: usize) -> Outcome<()> {
         let room = match self.room {
             Some(room) => room,
-            None => space::room(self.connection, self.options)?,
+            None => room(self.connection, self.options)?,
         };
         let left = room.checked_sub(bytes as u64);
         self.room = Some(left.unwrap_or(room));
@@ -99,4 +102,50 @@ impl<'a> Transaction<'a> {
         self.waiters.expect(queue, self.now);
         self.execute("DELETE FROM windlass_queues WHERE name = ?1", [queue]).map(drop)
     }
+}
+
+// JOINED: Refuses new messages before the disk is full.
+// JOINED:
+// JOINED: Consumers write, too: each lease goes to the log, and a checkpoint can make the file grow. If messages took the last
+// JOINED: bytes, no consumer could ever free them.
+
+/// Returns the number of bytes that new messages may have.
+pub(super) fn room(connection: &Connection, Options { path, mode, .. }: &Options) -> Outcome<u64> {
+    let Some(available) = available(path).filter(|_| *mode != Mode::Memory) else { return Ok(u64::MAX) };
+    // Saves the questions below in the usual case.
+    if available > 4 << 30 {
+        return Ok(available / 4);
+    }
+    let count =
+        |pragma| connection.prepare_cached(pragma)?.query_row([], |row| row.get::<_, u32>(0).map(u64::from));
+    let unused = count("PRAGMA freelist_count")? * count("PRAGMA page_size")?;
+    Ok(room_within(available + unused, wal::size(&wal::path_of(path))))
+}
+
+/// The log may grow to its limit, and all of it may then be added to the file. A new message is in both.
+fn room_within(free: u64, log: u64) -> u64 {
+    let largest_log = log.max(wal::LIMIT) + (1 << 20);
+    free.saturating_sub(2 * largest_log - log) / 2
+}
+
+/// Returns the free bytes of the disk, if its file system reports them.
+#[cfg(all(unix, not(test)))]
+fn available(path: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(path).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// The unit tests use this fallback on every system.
+#[cfg(any(test, not(unix)))]
+fn available(_: &Path) -> Option<u64> {
+    None
+}
+
+
+
+
+#[test]
+fn the_log_and_its_checkpoint_keep_their_space() {
+    let room = |(free, log): (u64, u64)| room_within(free << 20, log << 20) >> 20;
+    assert_eq!([(18, 0), (20, 0), (10, 8), (30, 8), (30, 40)].map(room), [0, 1, 0, 10, 0]);
 }

@@ -9,7 +9,9 @@ use tokio::sync::Notify;
 
 use super::clock::TOLERANCE_MS;
 use super::errors::Outcome;
-use super::keyed::turns;
+use super::keyed;
+
+
 
 const NEVER: i64 = i64::MAX;
 
@@ -20,7 +22,7 @@ WHERE queue = ?1 ORDER BY due_at, number";
 
 /// Returns the time from which a fetch finds a message, or reports that the queue is missing.
 fn next_ready(connection: &Connection, queue: &str, now: i64) -> Outcome<i64> {
-    let mut next = turns::next_due(connection, queue)?.unwrap_or(NEVER);
+    let mut next = keyed::next_due(connection, queue)?.unwrap_or(NEVER);
     let mut head = connection.prepare_cached(HEAD)?;
     let mut rows = head.query([queue])?;
     while let Some(row) = rows.next()? {

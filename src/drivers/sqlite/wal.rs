@@ -14,9 +14,11 @@ use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use super::LOG;
 use super::errors::{Failure, Outcome};
-use super::turns::pause;
+use super::worker::pause;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped};
+
+
 
 /// The size above which the log is copied. SQLite cuts it back to this size when it starts again.
 pub(super) const LIMIT: u64 = 8 << 20;

@@ -6,19 +6,24 @@
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::path::Path;
 
 use rusqlite::ErrorCode;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::connection::File;
 use super::errors::{Failure, Outcome};
-use super::jobs::{Access, Job, Jobs};
 use super::options::{Mode, Options};
-use super::polls::Polls;
 use super::transaction::{Transaction, now};
-use super::turns::{LONGEST_TRANSACTION, Turns, pause};
 use super::waiters::Waiters;
-use super::{schema, wal};
+use super::{schema, wal, LOG};
 use crate::clock::{Clock, SystemClock, after};
+use super::lock_waits::LockWaits;
+use super::bell::Bell;
+use crate::error::Escaped;
+
+
 
 pub(super) struct Worker {
     options: Options,
@@ -211,4 +216,282 @@ impl Drop for Worker {
         let writes = std::iter::from_fn(|| self.jobs.take_write_if(|_| true));
         self.jobs.take_reads().chain(writes).for_each(|job| job.work.finish(Err(Failure::Closed)));
     }
+}
+
+// JOINED: Passes work from async callers to the thread of the worker.
+
+/// The transaction that a job needs. A job can share the transaction of a greater kind, unless it only reads.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Read,
+    /// A power cut may undo the commit.
+    Write,
+    /// The commit waits for the disk.
+    Durable,
+    /// Like `Durable`, and the file and its tables may be missing.
+    Create,
+}
+
+pub(super) trait Work: Send {
+    /// Does the work, and keeps its result. It runs again if its transaction is rolled back because of another job.
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Outcome<()>;
+
+    /// Replies to the caller, when the transaction has ended with this outcome.
+    fn finish(self: Box<Self>, outcome: Outcome<()>);
+}
+
+/// Names a waiting job. Later jobs have higher numbers.
+pub(super) type Ticket = u64;
+
+pub(super) struct Job {
+    pub(super) ticket: Ticket,
+    pub(super) access: Access,
+    /// True if it may have caused the failure of a shared transaction.
+    pub(super) runs_alone: bool,
+    pub(super) work: Box<dyn Work>,
+}
+
+/// The jobs that have not started. Each has a caller, who withdraws it when leaving. So their number is bounded.
+#[derive(Default)]
+pub(super) struct Jobs {
+    state: Mutex<JobsState>,
+    arrived: Condvar,
+    lock_waits: Mutex<LockWaits>,
+}
+
+#[derive(Default)]
+struct JobsState {
+    reads: BTreeMap<Ticket, Job>,
+    writes: BTreeMap<Ticket, Job>,
+    next_ticket: Ticket,
+    committed_at: Option<Instant>,
+    is_worker_waiting: bool,
+    is_interrupted: bool,
+    is_closed: bool,
+}
+
+impl JobsState {
+    fn insert(&mut self, job: Job) {
+        let jobs = if job.access == Access::Read { &mut self.reads } else { &mut self.writes };
+        jobs.insert(job.ticket, job);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.reads.is_empty() && self.writes.is_empty()
+    }
+}
+
+impl Jobs {
+    fn lock(&self) -> MutexGuard<'_, JobsState> {
+        self.state.lock()
+    }
+
+    pub(super) fn lock_waits(&self) -> MutexGuard<'_, LockWaits> {
+        self.lock_waits.lock()
+    }
+
+    /// Returns the ticket of the new job, or `None` after [`close`](Self::close).
+    pub(super) fn push(&self, access: Access, work: Box<dyn Work>) -> Option<Ticket> {
+        let mut state = self.lock();
+        if state.is_closed {
+            return None;
+        }
+        let ticket = state.next_ticket;
+        state.next_ticket += 1;
+        state.insert(Job { ticket, access, runs_alone: false, work });
+        if std::mem::take(&mut state.is_worker_waiting) {
+            drop(state);
+            self.arrived.notify_one();
+        }
+        Some(ticket)
+    }
+
+    /// Returns a job to its place in the order.
+    pub(super) fn put_back(&self, job: Job) {
+        self.lock().insert(job);
+    }
+
+    /// Removes a job. Returns false if it has started.
+    pub(super) fn withdraw(&self, ticket: Ticket) -> bool {
+        let mut state = self.lock();
+        state.writes.remove(&ticket).or_else(|| state.reads.remove(&ticket)).is_some()
+    }
+
+    pub(super) fn take_reads(&self) -> impl Iterator<Item = Job> {
+        std::mem::take(&mut self.lock().reads).into_values()
+    }
+
+    pub(super) fn next_write(&self) -> Option<Access> {
+        self.lock().writes.first_key_value().map(|(_, job)| job.access)
+    }
+
+    pub(super) fn take_write_if(&self, fits: impl FnOnce(&Job) -> bool) -> Option<Job> {
+        self.lock().writes.first_entry().filter(|first| fits(first.get())).map(|first| first.remove())
+    }
+
+    pub(super) fn committed_at(&self) -> Option<Instant> {
+        self.lock().committed_at
+    }
+
+    pub(super) fn note_commit(&self, now: Instant) {
+        self.lock().committed_at = Some(now);
+    }
+
+    /// Waits until there is a job, or for this time. Returns false if no job will ever come.
+    pub(super) fn wait(&self, limit: Duration) -> bool {
+        let mut state = self.lock();
+        if state.is_empty() && !state.is_closed && !state.is_interrupted {
+            state.is_worker_waiting = true;
+            self.arrived.wait_for(&mut state, limit);
+            state.is_worker_waiting = false;
+        }
+        state.is_interrupted = false;
+        !(state.is_closed && state.is_empty())
+    }
+
+    /// Ends the current or the next [`wait`](Self::wait).
+    #[cfg_attr(any(test, not(target_os = "linux")), allow(dead_code))]
+    pub(super) fn interrupt(&self) {
+        self.lock().is_interrupted = true;
+        self.arrived.notify_one();
+    }
+
+    /// Refuses new jobs. The worker ends when it has done the others.
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+        self.arrived.notify_one();
+    }
+}
+
+
+
+
+// JOINED: Decides when the worker looks for the commits of other connections. SQLite has no notifications.
+// JOINED:
+// JOINED: A [`Bell`] reports a write to the log, but its commit shows only when the disk has it. So a ring starts quick polls, which
+// JOINED: slow down until the file is quiet. Without a bell, the worker polls all the time.
+
+const QUICK_POLL: Duration = Duration::from_millis(1);
+const USUAL_POLL: Duration = Duration::from_millis(15);
+
+/// The time without a ring after which a file is quiet, and the time between its polls.
+const QUIET_POLL: Duration = Duration::from_secs(1);
+
+pub(super) struct Polls {
+    /// `None` until a source waits, and `Some(None)` if the system has no bell.
+    bell: Option<Option<Bell>>,
+    polled_at: Instant,
+    rung_at: Instant,
+    /// The first ring after a pause.
+    busy_since: Instant,
+}
+
+impl Polls {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { bell: None, polled_at: now, rung_at: now, busy_since: now }
+    }
+
+    /// Returns the time of the next poll, unless the bell rings before.
+    pub(super) fn next(&self) -> Instant {
+        let interval = match self.bell {
+            Some(Some(_)) if self.polled_at > after(self.rung_at, QUIET_POLL) => QUIET_POLL,
+            Some(Some(_)) => self.polled_at.saturating_duration_since(self.busy_since).clamp(QUICK_POLL, USUAL_POLL),
+            _ => USUAL_POLL,
+        };
+        after(self.polled_at, interval)
+    }
+
+    /// Returns true if it is time to poll.
+    pub(super) fn take_turn(&mut self, now: Instant, log: &Path, jobs: &Arc<Jobs>) -> bool {
+        let next = self.next();
+        let give_up = |error| tracing::debug!(target: LOG, error = %Escaped(error), "cannot watch the log; polling instead");
+        let bell = self.bell.get_or_insert_with(|| Bell::new(log, Arc::clone(jobs)).map_err(give_up).ok());
+        let has_rung = bell.as_ref().is_some_and(Bell::has_rung);
+        if has_rung && now > after(self.rung_at, 2 * USUAL_POLL) {
+            self.busy_since = now;
+        } else if now < next {
+            return false;
+        }
+        if has_rung {
+            self.rung_at = now;
+            bell.take_if(|bell| bell.arm().map_err(give_up).is_err());
+        }
+        self.polled_at = now;
+        true
+    }
+}
+
+
+
+
+// JOINED: Decides when the worker asks for the write lock, so that other connections get their turn.
+// JOINED:
+// JOINED: SQLite has no line of waiting writers. An application tries again every 100 ms, and fails with `SQLITE_BUSY` if a busy
+// JOINED: worker has the lock each time. So busy workers leave gaps. The wall clock places them, so all processes leave the same ones.
+
+/// The time from one gap to the next. It is no multiple of 100 ms, so an application meets a gap within 13 tries.
+const PERIOD_MS: i64 = 130;
+const GAP_MS: i64 = 20;
+
+/// The time after which a transaction takes no more jobs.
+pub(super) const LONGEST_TRANSACTION: Duration = Duration::from_millis(8);
+
+/// Blocks the thread of the worker.
+#[allow(clippy::disallowed_methods)] // it runs outside of any runtime
+pub(super) fn pause(time: Duration) {
+    std::thread::sleep(time);
+}
+
+#[derive(Default)]
+pub(super) struct Turns {
+    /// The number of the current period.
+    period: i64,
+    /// The time in this period for which the worker had the lock, or waited for it.
+    used: Duration,
+    /// The start of the wait for another connection.
+    blocked_since: Option<Instant>,
+}
+
+impl Turns {
+    pub(super) fn note_use(&mut self, time: Duration) {
+        self.used += time;
+    }
+
+    /// Returns the rest of the gap, if one has just begun, and the worker was busy for most of the time since the last one.
+    pub(super) fn gap(&mut self, now_ms: i64) -> Option<Duration> {
+        let (period, phase) = (now_ms.div_euclid(PERIOD_MS), now_ms.rem_euclid(PERIOD_MS));
+        let passed_ms =
+            std::mem::replace(&mut self.period, period).abs_diff(period) * PERIOD_MS.unsigned_abs();
+        if passed_ms == 0 {
+            return None;
+        }
+        let was_busy = std::mem::take(&mut self.used) > Duration::from_millis(passed_ms / 2);
+        // A long transaction may have used up a part of the gap.
+        was_busy.then(|| Duration::from_millis((GAP_MS - phase).max(GAP_MS / 2).unsigned_abs()))
+    }
+
+    /// Returns the time until the next try for a lock that another connection holds.
+    pub(super) fn blocked(&mut self, now: Instant) -> Duration {
+        let waited = now.saturating_duration_since(*self.blocked_since.get_or_insert(now));
+        (waited / 16).clamp(Duration::from_micros(100), Duration::from_millis(2))
+    }
+
+    pub(super) fn unblocked(&mut self) {
+        self.blocked_since = None;
+    }
+}
+
+
+
+
+#[test]
+fn only_a_busy_worker_leaves_a_gap() {
+    let mut turns = Turns::default();
+    let mut gap_after = |used, now| {
+        turns.note_use(Duration::from_millis(used));
+        turns.gap(now).map(|gap| gap.as_millis())
+    };
+    let gaps = [(100, 129), (0, 133), (0, 134), (60, 260), (99, 450), (99, 1_300)]
+        .map(|(used, now)| gap_after(used, now));
+    assert_eq!(gaps, [None, Some(17), None, None, Some(10), None]);
 }

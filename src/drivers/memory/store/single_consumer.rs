@@ -1,7 +1,6 @@
 //! Imitates a keyed queue of RabbitMQ, which delivers to one source while the others stand by.
 
-use super::declaring::QueueSettings;
-use super::{Queue, Sorting};
+use super::{QueueSettings, Queue, Sorting};
 use crate::broker::topology::standard::standard_queue;
 use crate::drivers::rabbitmq::facts::keyed::{keyed_queue, obstacle, unsuitable};
 use crate::drivers::rabbitmq::facts::priorities::Levels;

@@ -6,6 +6,8 @@
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::convert::Infallible;
+use std::future::{Ready, ready};
 
 use futures::future::{BoxFuture, join_all};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -14,14 +16,18 @@ use tokio_postgres::CancelToken;
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::server::NamedTls;
+use super::NamedTls;
 use crate::error::BoxError;
 use crate::network::url::Address;
 
+
+
+
+
 /// Sends the request. The caller sets the time limit.
-pub(super) async fn cancel(token: &CancelToken, host: &Address, tls: &NamedTls) -> Result<(), BoxError> {
+pub(in crate::drivers::postgres) async fn cancel(token: &CancelToken, host: &Address, tls: &NamedTls) -> Result<(), BoxError> {
     #[cfg(unix)]
-    if let Some(folder) = super::options::socket_folder(&host.name) {
+    if let Some(folder) = crate::drivers::postgres::options::socket_folder(&host.name) {
         let socket = tokio::net::UnixStream::connect(format!("{folder}/.s.PGSQL.{}", host.port)).await?;
         return Ok(token.cancel_query_raw(Lingering(socket), tls.clone()).await?);
     }
@@ -35,7 +41,7 @@ pub(super) async fn cancel(token: &CancelToken, host: &Address, tls: &NamedTls) 
 }
 
 /// A stream that leaves its shutdown to the server.
-pub(super) struct Lingering<S>(S);
+pub(in crate::drivers::postgres) struct Lingering<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
     fn poll_read(
@@ -81,3 +87,63 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> TlsConnect<Lingering<S>
         })
     }
 }
+
+// JOINED: Finds the process id that the server has announced at the login.
+// JOINED:
+// JOINED: tokio-postgres reveals it only in a request to cancel a statement. So this module lets it write one into memory.
+
+/// The start of a `CancelRequest`, after its length. The process id follows.
+const CANCEL: [u8; 4] = 80_877_102_i32.to_be_bytes();
+
+pub(in crate::drivers::postgres) async fn pid(token: &CancelToken) -> Option<i32> {
+    let mut written = Vec::new();
+    token.cancel_query_raw(Recorder(&mut written), Unencrypted).await.ok()?;
+    let start = written.windows(4).position(|bytes| bytes == CANCEL)? + 4;
+    Some(i32::from_be_bytes(*written.get(start..)?.first_chunk()?))
+}
+
+/// A server that agrees to TLS, and keeps all requests.
+struct Recorder<'a>(&'a mut Vec<u8>);
+
+impl AsyncRead for Recorder<'_> {
+    fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        buf.put_slice(&b"S"[..buf.remaining().min(1)]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Recorder<'_> {
+    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.0.extend(buf);
+        Poll::Ready(Ok(buf.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl TlsStream for Recorder<'_> {
+    fn channel_binding(&self) -> ChannelBinding {
+        ChannelBinding::none()
+    }
+}
+
+struct Unencrypted;
+
+impl<'a> TlsConnect<Recorder<'a>> for Unencrypted {
+    type Stream = Recorder<'a>;
+    type Error = Infallible;
+    type Future = Ready<Result<Recorder<'a>, Infallible>>;
+
+    fn connect(self, stream: Recorder<'a>) -> Self::Future {
+        ready(Ok(stream))
+    }
+}
+
+
+
