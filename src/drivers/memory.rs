@@ -13,6 +13,7 @@ mod history;
 #[cfg(feature = "crash-test")]
 mod interceptor;
 mod once;
+mod queue;
 mod store;
 
 use std::collections::BTreeSet;
@@ -25,16 +26,11 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-
-pub use history::{Ending, History, HistoryEntry};
-#[cfg(feature = "crash-test")]
-pub(crate) use interceptor::Interceptor;
-pub use store::Operation;
-
 use self::backend::Connection;
-use self::store::{Queue, Store};
+use self::queue::Queue;
+use self::store::Store;
 use crate::broker::{Broker, QueueStats};
-use crate::clock::{Clock, until, Sleep, SystemClock};
+use crate::clock::{Clock, Sleep, SystemClock, until};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::shared::calls::Calls;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -44,6 +40,12 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
 use crate::source::{MessageSource, describe};
+
+pub use history::{Ending, History, HistoryEntry};
+#[cfg(feature = "crash-test")]
+pub(crate) use interceptor::Interceptor;
+pub use queue::Operation;
+
 pub(crate) use self::driver::MemoryDriver;
 
 /// Opens `memory:`.
@@ -75,13 +77,15 @@ fn find_kind(broker: &str) -> Result<BrokerKind> {
 #[derive(Clone)]
 pub struct MemoryBroker(Arc<Shared>);
 
+/// The state that all handles, connections and sources of one broker share.
 struct Shared {
     clock: Arc<dyn Clock>,
     /// The imitated broker, or the memory broker itself.
     kind: BrokerKind,
     store: Mutex<Store>,
-    /// Each call has the queues of its request.
+    /// The requests that wait for a reply, each with the queues to which it was routed.
     calls: Arc<Calls<BTreeSet<String>>>,
+    /// Notified after each change that can make a message available. Wakes sources and [`MemoryQueue::until`].
     changed: Notify,
     /// True after the first call of [`MemoryQueue::until`]. Before that, receiving a message notifies no task.
     is_watched: AtomicBool,
@@ -133,7 +137,7 @@ impl MemoryBroker {
         Arc::new(Engine::new(driver, clock))
     }
 
-    /// Runs `store`, which publishes a message.
+    /// Runs `store`, which publishes a message. A crash test can delay it, or make it fail before or afterwards.
     #[cfg_attr(not(feature = "crash-test"), allow(unused_variables))]
     async fn publishing<T>(&self, destination: &str, store: impl FnOnce() -> Result<T>) -> Result<T> {
         #[cfg(feature = "crash-test")]
@@ -376,9 +380,8 @@ impl fmt::Debug for MemoryQueue {
     }
 }
 
-// JOINED: The default clock of a memory broker.
-
-/// The time of tokio. Unlike those of [`SystemClock`], its dates also follow a test that has paused that time.
+/// The default clock, which is the time of tokio. Unlike those of [`SystemClock`], its dates also follow a test that
+/// has paused that time.
 #[derive(Debug)]
 struct RuntimeClock {
     start: Instant,
@@ -405,6 +408,3 @@ impl Clock for RuntimeClock {
         SystemClock.sleep_until(deadline)
     }
 }
-
-
-

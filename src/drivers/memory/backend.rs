@@ -1,33 +1,42 @@
-//! The operations of a [`Broker`](crate::Broker) on queues in memory.
+//! Implements [`Backend`] and [`Tools`] for a memory broker.
+//!
+//! Each operation first refuses what the imitated broker would refuse (see `checks.rs`), and then changes the
+//! [`Store`].
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
-use tokio::task::consume_budget;
 use tokio::sync::oneshot;
+use tokio::task::consume_budget;
 
 use super::dead_letters::DeadLettering;
 use super::driver::{Access, MemoryDriver};
-use super::store::{Bookmark, Operation, Store, next_number};
-use super::{MemoryBroker, checks, once};
-use crate::broker::backend::refusals::{cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported};
-use crate::broker::backend::{Backend, Binding, BrokerFacts, Change, Grant, Pause, Publish, PublishOnce, RegisterSchedule, Registration, Reservation, Routed, Schedule, StorageKey, Survey, Tools, View, Visitor};
-use crate::broker::topology::{BindingSpec, DECLARE, ExchangeSpec, Topology};
+use super::queue::{Operation, ScanCursor, next_number};
+use super::store::Store;
+use super::{MemoryBroker, checks};
+use crate::broker::backend::refusals::{
+    cannot_declare, cannot_limit, cannot_list, cannot_route, unsupported,
+};
+use crate::broker::backend::{
+    Backend, Binding, BrokerFacts, Change, Grant, Pause, Publish, PublishOnce, RegisterSchedule,
+    Registration, Reservation, Routed, Schedule, StorageKey, Survey, Tools, View, Visitor,
+};
+use crate::broker::topology::{DECLARE, Topology};
 use crate::broker::{ListedQueue, Published, QueueStats};
 use crate::clock::Clock;
 use crate::codec::queue::{is_dead_letter_queue, taken};
-use crate::drivers::shared::facts::{BrokerKind, Keying, Routing};
+use crate::drivers::shared::calls::lost;
+use crate::drivers::shared::facts::{BrokerKind, Keying, Routing, nats};
 use crate::engine::Engine;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Message, is_reply_address, DIRECT_REPLY_TO};
+use crate::message::{DIRECT_REPLY_TO, Message, is_reply_address};
 use crate::source::{DeadLetter, MessageSource};
-use crate::drivers::shared::calls::lost;
 
-
-
+/// The backend of one `Broker`. Closing or dropping it deletes the exclusive queues that it has declared and not
+/// opened.
 pub(super) struct Connection {
-    pub(super) memory: MemoryBroker,
+    memory: MemoryBroker,
     /// Identifies the owner of declared exclusive queues.
     number: u64,
 }
@@ -45,6 +54,7 @@ impl Connection {
         checks::view(self.kind(), &mut self.memory.0.lock(), operation, view)
     }
 
+    /// Adds a message to its queue, or hands a reply to the call that waits for it.
     fn store(&self, Publish { queue, message, delay }: Publish<'_>) -> Result<()> {
         if is_reply_address(queue) {
             self.memory.0.calls.answer(self.kind().header_format.convert(&message));
@@ -55,7 +65,7 @@ impl Connection {
             let unroutable = |_| Error::new(ErrorKind::Unroutable, "publish");
             let found = store.queue(queue).map_err(unroutable)?;
             found.check_priority(queue, &message)?;
-            found.fail(Operation::Publish)?;
+            found.check_fault(Operation::Publish)?;
             found.publish_after(&message, delay.unwrap_or_default(), now);
             Ok(())
         })
@@ -88,7 +98,9 @@ impl Connection {
         let queue = store.queue(name)?;
         match queue.spec().filter(|spec| spec.exclusive).cloned() {
             None => Ok(Access::Shared),
-            Some(spec) if queue.occupy(self.number) => Ok(Access::Declared { spec, connection: self.number }),
+            Some(spec) if queue.take_reserved(self.number) => {
+                Ok(Access::Declared { spec, connection: self.number })
+            }
             Some(_) => Err(taken("open", name)),
         }
     }
@@ -98,11 +110,25 @@ impl Connection {
         self.memory.0.changed.notify_waiters();
     }
 
-    /// Runs `work` on the store.
+    /// Runs `work` under the lock of the store, and then wakes the waiting sources. Use it for each change to messages.
     fn with<R>(&self, work: impl FnOnce(&mut Store) -> Result<R>) -> Result<R> {
         let result = work(&mut self.memory.0.lock());
         self.memory.0.changed.notify_waiters();
         result
+    }
+
+    /// Sends a request and waits for its reply, imitating the direct reply-to of RabbitMQ.
+    async fn call(&self, request: Routed<'_>) -> Result<Message> {
+        let Routed { exchange, key, .. } = request;
+        let message = request.message.with_reply_to(format!("{DIRECT_REPLY_TO}.memory"));
+        let queues = self.memory.0.lock().route(exchange, key, message.headers())?;
+        let (caller, reply) = oneshot::channel();
+        let _call = self.memory.0.calls.add(&message, queues, caller);
+        match exchange {
+            "" => self.publish(Publish { queue: key, message, delay: None }).await?,
+            _ => self.publish_to(Routed { message, ..request }).await?,
+        }
+        reply.await.map_err(|_| lost())
     }
 }
 
@@ -138,8 +164,8 @@ impl Backend for Connection {
             self.check("open", view)?;
             checks::source(&mut self.memory.0.lock(), queue, self.number)?;
             let dead_letters = DeadLettering::new(queue, self.memory.0.lock().queue(queue)?, options);
-            let elsewhere = options.dead_letter_broker().filter(|_| !is_dead_letter_queue(queue));
-            if let Some(broker) = elsewhere {
+            let dead_letter_broker = options.dead_letter_broker().filter(|_| !is_dead_letter_queue(queue));
+            if let Some(broker) = dead_letter_broker {
                 match broker.stats(&dead_letters.plan.queue).await {
                     // The other broker may only allow publishing.
                     Err(error) if matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unsupported) => {}
@@ -159,7 +185,7 @@ impl Backend for Connection {
             let mut driver =
                 MemoryDriver::with_options(Arc::clone(&self.memory.0), queue.to_owned(), queue, options);
             driver.set_access(self.take_access(queue)?);
-            driver.elsewhere = elsewhere.cloned();
+            driver.dead_letter_broker = dead_letter_broker.cloned();
             Ok(self.memory.open(driver))
         })
     }
@@ -175,7 +201,7 @@ impl Backend for Connection {
     fn register_schedule<'a>(&'a self, request: RegisterSchedule<'a>) -> BoxFuture<'a, Result<Registration>> {
         Box::pin(async move {
             checks::destination(self.kind(), request.queue)?;
-            self.with(|store| once::register_schedule(self.kind(), store, request))
+            self.with(|store| store_schedule(self.kind(), store, request))
         })
     }
 
@@ -184,7 +210,7 @@ impl Backend for Connection {
             checks::destination(self.kind(), request.queue)?;
             self.kind().header_format.check(&request.message)?;
             let queue = request.queue;
-            let publish = |store: &mut Store| once::publish(self.kind(), store, request, self.clock().now());
+            let publish = |store: &mut Store| store_once(self.kind(), store, request, self.clock().now());
             self.memory.publishing(queue, || self.with(publish)).await
         })
     }
@@ -216,7 +242,7 @@ impl Backend for Connection {
                     return Err(taken("create queue", queue));
                 }
                 let is_new = store.queue(queue).is_err();
-                store.create_standard(queue).is_own |= is_new;
+                store.create_standard(queue).is_from_create_queue |= is_new;
                 Ok(())
             })
         })
@@ -241,10 +267,11 @@ impl Backend for Connection {
                     return found.choose_single_consumer(queue, is_new).map(|()| Some(1));
                 }
                 // A queue from a test stands for the one that the program creates.
-                if found.max_per_key().is_none() && (!found.is_own || keying != Keying::Stored) {
+                if found.max_per_key().is_none() && (!found.is_from_create_queue || keying != Keying::Stored)
+                {
                     found.convert(Some(max_per_key), keying);
                 }
-                found.is_own |= is_new;
+                found.is_from_create_queue |= is_new;
                 Ok(found.max_per_key())
             })
         })
@@ -302,7 +329,7 @@ impl Backend for Connection {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.check("browse", view)?;
-            let mut last = Bookmark::default();
+            let mut last = ScanCursor::default();
             loop {
                 let time @ (now, _) = (self.clock().now(), self.clock().wall());
                 let page = self.memory.0.lock().queue_at(now, queue)?.page(
@@ -350,7 +377,7 @@ impl Backend for Connection {
                 if queues.is_empty() {
                     return Err(Error::new(ErrorKind::Unroutable, "publish"));
                 }
-                queues.iter().try_for_each(|queue| store.queue(queue)?.fail(Operation::Publish))?;
+                queues.iter().try_for_each(|queue| store.queue(queue)?.check_fault(Operation::Publish))?;
                 store.publish_to_each(&queues, &message, now)
             };
             self.memory.publishing(exchange, || self.with(route)).await
@@ -373,13 +400,7 @@ impl Backend for Connection {
         Box::pin(async move {
             checks::ability(self.kind().routing == Routing::Exchanges, || unsupported("bind"))?;
             (self.kind().check_key)("bind", pattern)?;
-            self.with(move |store| {
-                store.queue(queue)?;
-                store
-                    .exchanges
-                    .create(ExchangeSpec::topic(exchange))
-                    .bind("bind", BindingSpec::queue(queue, exchange, pattern))
-            })
+            self.with(move |store| store.bind(queue, exchange, pattern))
         })
     }
 
@@ -388,9 +409,7 @@ impl Backend for Connection {
             checks::ability(self.kind().routing == Routing::Exchanges, || unsupported("unbind"))?;
             (self.kind().check_key)("unbind", pattern)?;
             self.with(move |store| {
-                if let Some(exchange) = store.exchanges.find(exchange) {
-                    exchange.unbind(queue, pattern);
-                }
+                store.unbind(queue, exchange, pattern);
                 Ok(())
             })
         })
@@ -498,22 +517,36 @@ impl Tools for Connection {
     }
 }
 
-// JOINED: Imitates the direct replies of RabbitMQ.
-
-impl Connection {
-    pub(super) async fn call(&self, request: Routed<'_>) -> Result<Message> {
-        let Routed { exchange, key, .. } = request;
-        let message = request.message.with_reply_to(format!("{DIRECT_REPLY_TO}.memory"));
-        let queues = self.memory.0.lock().route(exchange, key, message.headers())?;
-        let (caller, reply) = oneshot::channel();
-        let _call = self.memory.0.calls.add(&message, queues, caller);
-        match exchange {
-            "" => self.publish(Publish { queue: key, message, delay: None }).await?,
-            _ => self.publish_to(Routed { message, ..request }).await?,
-        }
-        reply.await.map_err(|_| lost())
+/// Publishes a message, unless the window of its deduplication key is still open.
+fn store_once(
+    kind: &BrokerKind,
+    store: &mut Store,
+    PublishOnce { queue: name, message, once }: PublishOnce<'_>,
+    now: Instant,
+) -> Result<Published> {
+    let queue = store.queue(name).map_err(|_| Error::new(ErrorKind::Unroutable, "publish"))?;
+    if let Some(window) = kind.initial_window.filter(|_| queue.is_from_create_queue) {
+        nats::check_window(&nats::stream(name), window, once.window())?;
     }
+    queue.check_priority(name, &message)?;
+    queue.check_fault(Operation::Publish)?;
+    let is_new = queue.once.take(once, now);
+    if is_new {
+        queue.publish_after(&message, once.delay(), now);
+    }
+    Ok(match is_new {
+        _ if !kind.reports_duplicates => Published::Unknown,
+        true => Published::New,
+        false => Published::Duplicate,
+    })
 }
 
-
-
+fn store_schedule(
+    kind: &BrokerKind,
+    store: &mut Store,
+    RegisterSchedule { queue, key, checksum, now }: RegisterSchedule<'_>,
+) -> Result<Registration> {
+    let queue = store.queue(queue).map_err(|_| Error::new(ErrorKind::Unroutable, "publish"))?;
+    let since = queue.once.register_schedule(key, checksum, now, kind.remembers_schedules);
+    Ok(Registration { since, fixed_window: kind.initial_window })
+}

@@ -7,7 +7,7 @@ use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::facts::nats::{self, DEFAULT_GROUP};
 use crate::error::{Error, ErrorKind, Result};
 
-/// Returns the refusal of the imitated broker, unless it has an ability.
+/// Returns the error of the imitated broker, unless that supports the operation.
 pub(super) fn ability(has_it: bool, refusal: impl FnOnce() -> Error) -> Result<()> {
     if has_it { Ok(()) } else { Err(refusal()) }
 }
@@ -27,7 +27,7 @@ pub(super) fn view(
     (kind.facts.check_name)(operation, view.queue)?;
     let Some(group) = group_of(view) else { return store.queue(view.queue).map(drop) };
     (kind.check_group)(operation, group)?;
-    if store.queue(view.queue)?.is_own && kind.has_fixed_groups && group != DEFAULT_GROUP {
+    if store.queue(view.queue)?.is_from_create_queue && kind.has_fixed_groups && group != DEFAULT_GROUP {
         let text = format!(
             "queue {:?} was created by `create_queue`, so on NATS it does not support the consumer group \
              {group:?}; remove the `group` option",
@@ -83,7 +83,7 @@ pub(super) fn destination(kind: &BrokerKind, queue: &str) -> Result<()> {
 /// Returns an error unless a stream of NATS can take a subject. The stream of another program may take any.
 pub(super) fn subject(store: &mut Store, stream: &str, subject: &str) -> Result<()> {
     let own = nats::subject(&nats::stream(stream));
-    if store.queue(stream).is_ok_and(|queue| !queue.is_own || subject == own) {
+    if store.queue(stream).is_ok_and(|queue| !queue.is_from_create_queue || subject == own) {
         return Ok(());
     }
     let text = format!(

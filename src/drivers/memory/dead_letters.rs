@@ -3,7 +3,8 @@
 use std::sync::Once;
 use std::time::Instant;
 
-use super::store::{Queue, QueueSettings, Store};
+use super::queue::{Queue, QueueSettings};
+use super::store::Store;
 use crate::drivers::rabbitmq::facts::dead_letters::DeadLetterPlan;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
@@ -14,6 +15,7 @@ pub(super) struct DeadLettering {
     pub(super) plan: DeadLetterPlan,
     /// True if the queue is from a topology. Any other one stands for a queue with unknown arguments.
     is_declared: bool,
+    /// Limits the warning about an unroutable dead letter to one for each source.
     warning: Once,
 }
 
@@ -45,8 +47,15 @@ impl DeadLettering {
         if is_unknown { Err(unknown_queue("find queue")) } else { Ok(queue) }
     }
 
-    /// Stores a dead letter of the queue `origin`.
-    pub(super) fn bury(&self, store: &mut Store, origin: &str, letter: &Message, now: Instant) -> Result<()> {
+    /// Stores a dead letter of the queue `origin`. If the dead-letter exchange routes it nowhere, it goes to the queue
+    /// of the plan instead, so that it is not lost.
+    pub(super) fn store_letter(
+        &self,
+        store: &mut Store,
+        origin: &str,
+        letter: &Message,
+        now: Instant,
+    ) -> Result<()> {
         if let Some((exchange, key)) = self.plan.route(letter, store) {
             let queues = store.route(exchange, key, letter.headers()).unwrap_or_default();
             self.plan.note(letter, !queues.is_empty());

@@ -1,3 +1,8 @@
+//! Implements [`Driver`] for one source of a memory broker.
+//!
+//! The messages are in the [`Store`]. Each call locks it briefly, and notifies `Shared::changed` after releasing the
+//! lock if it may have made a message available. [`wait`](Driver::wait) relies on that, because it never polls.
+
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,7 +14,8 @@ use futures::future::{join_all, select};
 
 use super::Shared;
 use super::dead_letters::DeadLettering;
-use super::store::{Cuts, Operation, Place, QueueSettings, Store, next_number};
+use super::queue::{Disconnects, Operation, QueueSettings, RotationRank, next_number};
+use super::store::Store;
 use crate::broker::Broker;
 use crate::broker::topology::QueueSpec;
 use crate::clock::{LONGEST_WAIT, within};
@@ -21,8 +27,8 @@ use crate::source::{
     Capabilities, Destination, KeyFacts, LastKeyFacts, Nack, RetryLimits, Settlement, SourceOptions,
 };
 
-/// The time limit for a dead letter to another broker.
-const OTHER_BROKER_LIMIT: Duration = Duration::from_secs(5);
+/// The timeout for publishing a dead letter to another broker.
+const OTHER_BROKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The relation of a source to its queue.
 pub(super) enum Access {
@@ -44,13 +50,17 @@ pub(crate) struct MemoryDriver {
     name: String,
     dead_letters: DeadLettering,
     /// The broker with the dead-letter queue, if that is another one.
-    pub(super) elsewhere: Option<Broker>,
+    pub(super) dead_letter_broker: Option<Broker>,
     access: Access,
+    /// The number by which the queue knows this source.
     source: u64,
     /// The facts from the opening of the source.
     facts: SourceFacts,
-    cuts: Arc<Cuts>,
+    /// Shared with the queue. If the queue has another one, it was deleted and created again.
+    disconnects: Arc<Disconnects>,
+    /// Shared with the queue: the deliveries below this number have reached the program.
     received_before: Arc<AtomicU64>,
+    /// The number of the last fetched delivery, which gives this source its rank in the rotation.
     last_delivery: AtomicU64,
     keys: LastKeyFacts,
     leaves_order_to_consumer: bool,
@@ -76,7 +86,7 @@ impl MemoryDriver {
         let has_single_consumer = found.has_single_consumer();
         let leaves_order_to_consumer = found.leaves_order_to_consumer();
         let sorted = found.rabbitmq_scale().map(|scale| SortedQueue { scale, pushed: 0 });
-        let cuts = Arc::clone(&found.cuts);
+        let disconnects = Arc::clone(&found.disconnects);
         let dead_letters = DeadLettering::new(&queue, found, options);
         drop(store);
         let capabilities = Capabilities::new()
@@ -100,11 +110,11 @@ impl MemoryDriver {
             queue,
             name,
             dead_letters,
-            elsewhere: None,
+            dead_letter_broker: None,
             access: Access::Shared,
             source,
             facts,
-            cuts,
+            disconnects,
             received_before,
             last_delivery: AtomicU64::new(0),
             keys: LastKeyFacts::default(),
@@ -124,13 +134,13 @@ impl MemoryDriver {
         !matches!(self.access, Access::Shared)
     }
 
-    fn place(&self) -> Place {
-        Place { last_delivery: self.last_delivery.load(Ordering::Relaxed), source: self.source }
+    fn rank(&self) -> RotationRank {
+        RotationRank { last_delivery: self.last_delivery.load(Ordering::Relaxed), source: self.source }
     }
 
     /// Publishes the dead letters of a batch to the other broker, if there is one. Returns a result for each action.
-    async fn publish_elsewhere(&self, batch: &[(u64, Action)]) -> Vec<Result<()>> {
-        let Some(broker) = &self.elsewhere else { return Vec::new() };
+    async fn publish_to_other_broker(&self, batch: &[(u64, Action)]) -> Vec<Result<()>> {
+        let Some(broker) = &self.dead_letter_broker else { return Vec::new() };
         let publish = async |delivery: u64, action: &Action| {
             let is_current = self.shared.lock().is_in_flight(&self.queue, delivery);
             let (Action::DeadLetter(letter), true) = (action, is_current) else { return Ok(()) };
@@ -139,7 +149,7 @@ impl MemoryDriver {
                 Error::new(ErrorKind::Timeout, "dead-letter")
                     .with_context("queue", &self.dead_letters.plan.queue)
             };
-            within(&*broker.clock(), OTHER_BROKER_LIMIT, published).await.ok_or_else(timeout)?
+            within(&*broker.clock(), OTHER_BROKER_TIMEOUT, published).await.ok_or_else(timeout)?
         };
         let mut published = Vec::new();
         for (delivery, action) in batch {
@@ -149,9 +159,9 @@ impl MemoryDriver {
     }
 
     /// Creates an exclusive queue again if it was deleted. Returns an error while another queue has its name.
-    fn regain(&self, store: &mut Store) -> Result<()> {
+    fn restore_exclusive_queue(&self, store: &mut Store) -> Result<()> {
         let exists = match store.queue(&self.queue) {
-            Ok(queue) if Arc::ptr_eq(&queue.cuts, &self.cuts) => return Ok(()),
+            Ok(queue) if Arc::ptr_eq(&queue.disconnects, &self.disconnects) => return Ok(()),
             found => found.is_ok(),
         };
         let is_regained = match &self.access {
@@ -160,7 +170,7 @@ impl MemoryDriver {
                 if !exists {
                     store.declare_queue(spec, *connection)?;
                 }
-                store.queue(&self.queue)?.occupy(*connection)
+                store.queue(&self.queue)?.take_reserved(*connection)
             }
             _ if exists => false,
             _ => {
@@ -172,7 +182,7 @@ impl MemoryDriver {
         if !is_regained {
             return Err(taken("receive", &self.queue).with_transient(true));
         }
-        store.queue(&self.queue)?.cuts = Arc::clone(&self.cuts);
+        store.queue(&self.queue)?.disconnects = Arc::clone(&self.disconnects);
         Ok(())
     }
 
@@ -183,9 +193,9 @@ impl MemoryDriver {
             let mut store = self.shared.lock();
             match store.queue_at(now, &self.queue) {
                 // The queue may have been deleted, and created again for another source.
-                Ok(queue) if !Arc::ptr_eq(&queue.cuts, &self.cuts) => {}
+                Ok(queue) if !Arc::ptr_eq(&queue.disconnects, &self.disconnects) => {}
                 Ok(_) if self.is_owner() => store.delete(&self.queue),
-                Ok(queue) => queue.take_back_from(self.source, now),
+                Ok(queue) => queue.disconnect_source(self.source, now),
                 Err(_) => {}
             }
         }
@@ -201,7 +211,7 @@ impl Driver for MemoryDriver {
     }
 
     fn dead_letter_destination(&self, letter: &Message) -> Destination {
-        match &self.elsewhere {
+        match &self.dead_letter_broker {
             Some(broker) => Destination::OtherBroker {
                 system: broker.system(),
                 queue: self.dead_letters.plan.queue.clone(),
@@ -213,7 +223,7 @@ impl Driver for MemoryDriver {
     fn facts(&self) -> SourceFacts {
         SourceFacts {
             keys: KeyFacts { is_left_to_consumer: self.leaves_order_to_consumer, ..self.keys.get() },
-            lost_connections: self.cuts.count.load(Ordering::Relaxed),
+            lost_connections: self.disconnects.count.load(Ordering::Relaxed),
             ..self.facts
         }
     }
@@ -223,20 +233,20 @@ impl Driver for MemoryDriver {
         let messages = {
             let mut store = self.shared.lock();
             if self.is_owner() {
-                self.regain(&mut store)?;
+                self.restore_exclusive_queue(&mut store)?;
             }
             store.collect_expired(&self.queue, now);
             let queue = store.queue(&self.queue)?;
             if queue.exclusive && !self.is_owner() {
                 return Err(taken("receive", &self.queue).with_transient(true));
             }
-            queue.fail(Operation::Receive)?;
+            queue.check_fault(Operation::Receive)?;
             queue.advance(now);
             queue.subscribe(self.source);
             self.keys.set(queue.key_facts());
             queue.received_before.entry(self.source).or_insert_with(|| Arc::clone(&self.received_before));
             queue.fetch(
-                max.min(queue.share(self.place())),
+                max.min(queue.fetch_share(self.rank())),
                 bytes,
                 self.source,
                 self.facts.capabilities.lease,
@@ -251,7 +261,7 @@ impl Driver for MemoryDriver {
     }
 
     async fn settle(&self, batch: &[(u64, Action)]) -> Result<Vec<Result<()>>> {
-        let mut published = self.publish_elsewhere(batch).await.into_iter();
+        let mut published = self.publish_to_other_broker(batch).await.into_iter();
         let now = self.shared.clock.now();
         let results = {
             let mut store = self.shared.lock();
@@ -261,11 +271,13 @@ impl Driver for MemoryDriver {
             batch
                 .iter()
                 .map(|(delivery, action)| {
-                    let elsewhere = published.next();
-                    let bury = |store: &mut Store, letter: &Message| {
-                        elsewhere.unwrap_or_else(|| self.dead_letters.bury(store, &self.queue, letter, now))
+                    let published = published.next();
+                    let store_letter = |store: &mut Store, letter: &Message| {
+                        published.unwrap_or_else(|| {
+                            self.dead_letters.store_letter(store, &self.queue, letter, now)
+                        })
                     };
-                    store.settle(&self.queue, bury, *delivery, action, now)
+                    store.settle(&self.queue, store_letter, *delivery, action, now)
                 })
                 .collect()
         };
@@ -282,9 +294,9 @@ impl Driver for MemoryDriver {
             return;
         }
         if let Ok(queue) = self.shared.lock().queue(&self.queue) {
-            queue.note(*delivery, attempt, settlement);
+            queue.note_settlement(*delivery, attempt, settlement);
             if !matches!(settlement, Settlement::Nack(Nack::RequeueNow { .. })) {
-                queue.set_retry(*delivery, None);
+                queue.store_retry(*delivery, None);
             }
         }
     }
@@ -297,7 +309,7 @@ impl Driver for MemoryDriver {
 
     fn note_retry(&self, delivery: &u64, retry: WaitingRetry) {
         if let Ok(queue) = self.shared.lock().queue(&self.queue) {
-            queue.set_retry(*delivery, Some(retry));
+            queue.store_retry(*delivery, Some(retry));
         }
     }
 
@@ -306,12 +318,12 @@ impl Driver for MemoryDriver {
     }
 
     async fn read_retry_marker(&self) -> Result<Vec<Bytes>> {
-        Ok(Vec::from_iter(self.shared.lock().queue(&self.queue)?.waiting_retries.marker.clone()))
+        Ok(Vec::from_iter(self.shared.lock().queue(&self.queue)?.retry_marker.clone()))
     }
 
     async fn edit_retry_marker(&self, edit: EditMarker<'_>) -> Result<()> {
         if let Ok(queue) = self.shared.lock().queue(&self.queue) {
-            queue.waiting_retries.marker = edit(queue.waiting_retries.marker.as_slice());
+            queue.retry_marker = edit(queue.retry_marker.as_slice());
         }
         Ok(())
     }
@@ -327,14 +339,15 @@ impl Driver for MemoryDriver {
     }
 
     async fn wait(&self) {
-        let place = self.place();
-        let _waiting = self.shared.is_imitation().then(|| Waiting::begin(self, place));
+        let rank = self.rank();
+        let _waiting = self.shared.is_imitation().then(|| Waiting::begin(self, rank));
         loop {
+            // Created before the queue is read, so that no change in between is missed.
             let changed = self.shared.changed.notified();
             let now = self.shared.clock.now();
             let due = match self.shared.lock().queue(&self.queue) {
                 Ok(queue)
-                    if queue.share(place) == 0
+                    if queue.fetch_share(rank) == 0
                         && queue.key_facts().has_waiting == self.keys.get().has_waiting =>
                 {
                     queue.next_due()
@@ -350,13 +363,13 @@ impl Driver for MemoryDriver {
                     None => pending().await,
                 }
             };
-            // A lease may have been renewed since, so its end is only a reason to look again.
+            // A lease may have been renewed since, so its end is only a reason to check again.
             select(pin!(changed), pin!(due)).await;
         }
     }
 
     fn is_lost(&self, delivery: &u64) -> bool {
-        *delivery < self.cuts.lost_before.load(Ordering::Relaxed)
+        *delivery < self.disconnects.lost_before.load(Ordering::Relaxed)
     }
 
     async fn close(&self) -> Result<()> {
@@ -374,15 +387,15 @@ impl Drop for MemoryDriver {
 /// Keeps a source in the rotation of its queue until it is dropped.
 struct Waiting<'a> {
     driver: &'a MemoryDriver,
-    place: Place,
+    rank: RotationRank,
 }
 
 impl<'a> Waiting<'a> {
-    fn begin(driver: &'a MemoryDriver, place: Place) -> Self {
+    fn begin(driver: &'a MemoryDriver, rank: RotationRank) -> Self {
         if let Ok(queue) = driver.shared.lock().queue(&driver.queue) {
-            queue.rotation.join(place);
+            queue.rotation.join(rank);
         }
-        Self { driver, place }
+        Self { driver, rank }
     }
 }
 
@@ -390,10 +403,10 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let MemoryDriver { shared, queue, .. } = self.driver;
         let has_messages = shared.lock().queue(queue).is_ok_and(|queue| {
-            queue.rotation.leave(self.place);
+            queue.rotation.leave(self.rank);
             !queue.is_empty()
         });
-        // This source may not use its turn.
+        // This source may have been next, and may not fetch after all, so the others must check again.
         if has_messages {
             shared.changed.notify_waiters();
         }

@@ -53,7 +53,7 @@ pub struct HistoryEntry {
     pub at: Instant,
 }
 
-/// The way in which the work on a delivery has ended.
+/// How the work on a delivery has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Ending {
@@ -115,12 +115,12 @@ fn write_escaped(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
 
 /// The last [`MAX_ENTRIES`] entries of a queue.
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct HistoryLog {
     entries: VecDeque<HistoryEntry>,
     dropped: u64,
 }
 
-impl Log {
+impl HistoryLog {
     pub(super) fn add(&mut self, id: &str, attempt: u32, ending: Ending, at: Instant) {
         let oldest = if self.entries.len() == MAX_ENTRIES { self.entries.pop_front() } else { None };
         self.dropped += u64::from(oldest.is_some());
@@ -140,12 +140,12 @@ impl Log {
 
 /// An ack or a nack as the program has asked for it. Its [`Action`] lacks the cause.
 #[derive(Clone)]
-pub(super) struct Note {
+pub(super) struct SettlementNote {
     pub(super) attempt: u32,
     pub(super) settlement: Settlement,
 }
 
-impl Note {
+impl SettlementNote {
     /// Returns false for an action with which the engine follows up a failed settlement.
     pub(super) fn explains(&self, action: &Action) -> bool {
         match &self.settlement {

@@ -1,4 +1,7 @@
-//! The deliveries that a crash test starts by itself, to hand a message to a second instance.
+//! The deliveries that a crash test starts by itself, to hand a message to a second instance of the program.
+//!
+//! They belong to no source and have no lease, so no closing source and no timeout ends them. Each method returns the
+//! message with the number of its new delivery.
 
 use std::time::Instant;
 

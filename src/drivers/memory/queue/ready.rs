@@ -6,9 +6,11 @@ use std::mem::{replace, take};
 
 use super::Stored;
 
-/// The ready messages by their level, and within a level by their position, so that requeued ones keep their place.
+/// The ready messages by their priority level, and within a level by their position, so that requeued ones keep their
+/// place.
 ///
-/// `first` is empty only if there is no message, and no level in `lower` is empty. So a queue with one level needs no lookup.
+/// `first` is empty only if there is no message, and no level in `lower` is empty. So a queue with one level needs no
+/// lookup.
 #[derive(Default)]
 pub(super) struct Ready {
     /// The messages of the highest level.

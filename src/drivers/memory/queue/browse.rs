@@ -1,4 +1,7 @@
-//! Counts, reads and changes the messages of a queue in their place.
+//! The methods of a [`Queue`] for the tools: they count, list, delete and expedite messages without delivering them.
+//!
+//! The *backlog* is the ready messages together with those that wait for their key. Callers get the queue from
+//! `Store::queue_at`, so that ended delays and leases are already applied.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -8,7 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 use super::{Delayed, LeaseEnds, Queue, Ready, Stored};
 use crate::broker::QueueStats;
 use crate::broker::backend::{
-    Change, Emptying, KeyCounts, LiveFacts, Part, Presence, Retries, RetryPlace, StorageKey, Survey, Totals,
+    Change, Emptying, KeyCounts, LiveFacts, Part, Presence, Retries, RetryPlace, RetryingKey, StorageKey,
+    Survey, Totals,
 };
 use crate::message::Message;
 
@@ -18,12 +22,12 @@ fn key(number: u64) -> StorageKey {
 
 /// The place of a message in the list of the backlog: its level and its position.
 ///
-/// In a keyed queue, both change when the message gets its turn. So it has only its number there.
+/// In a keyed queue, both change when the message becomes active. So it is ranked by its number alone there.
 type Rank = (Reverse<u8>, u64);
 
 /// The last message that a scan has seen. Each part of a queue has its own order.
 #[derive(Default)]
-pub(crate) struct Bookmark {
+pub(crate) struct ScanCursor {
     backlog: Option<Rank>,
     delayed: Option<(Instant, u64)>,
     in_flight: Option<u64>,
@@ -45,7 +49,8 @@ impl Queue {
             return rest.take(limit).collect();
         }
         let last = last.map(|(_, number)| number);
-        let waiting = self.turns.waiting.range((last.map_or(Unbounded, Excluded), Unbounded)).take(limit);
+        let waiting =
+            self.key_groups.waiting().range((last.map_or(Unbounded, Excluded), Unbounded)).take(limit);
         let ready = self.ready.iter().filter(|stored| Some(stored.number) > last);
         let backlog = ready.chain(waiting.map(|(_, stored)| stored));
         let mut backlog = Vec::from_iter(backlog.map(|stored| ((Reverse(0), stored.number), stored)));
@@ -58,7 +63,7 @@ impl Queue {
     pub(crate) fn page(
         &self,
         part: Part,
-        last: &mut Bookmark,
+        last: &mut ScanCursor,
         limit: usize,
         (now, wall): (Instant, SystemTime),
     ) -> Vec<(Message, StorageKey)> {
@@ -85,7 +90,8 @@ impl Queue {
         page.into_iter().map(|(_, stored)| (stored.message_at(now, wall), key(stored.number))).collect()
     }
 
-    /// Returns the number of changed messages.
+    /// Deletes the messages with these keys, or ends their delays. Leaves messages in flight alone. Returns the number
+    /// of changed messages.
     pub(crate) fn change(&mut self, change: Change, keys: &[StorageKey], now: Instant) -> u64 {
         let numbers: HashSet<_> =
             keys.iter().filter_map(StorageKey::number).map(i64::cast_unsigned).collect();
@@ -97,13 +103,14 @@ impl Queue {
             taken.into_iter().for_each(|delayed| self.make_ready(delayed, now));
             return count as u64;
         }
-        // Waiting messages go first, so that none of them gets the turn of another deleted one.
-        let mut deleted =
-            Vec::from_iter(numbers.iter().copied().filter(|number| self.turns.waiting.contains_key(number)));
+        // Waiting messages go first, so that none of them becomes ready in place of another deleted one.
+        let mut deleted = Vec::from_iter(
+            numbers.iter().copied().filter(|number| self.key_groups.waiting().contains_key(number)),
+        );
         let ready = self.ready.extract(|stored| numbers.contains(&stored.number));
         deleted.extend(ready.iter().map(|stored| stored.number));
         let retries = taken.iter().filter_map(|delayed| delayed.number);
-        deleted.iter().copied().chain(retries).for_each(|number| self.leave_line(number));
+        deleted.iter().copied().chain(retries).for_each(|number| self.release_key(number));
         (count + deleted.len()) as u64
     }
 
@@ -115,7 +122,7 @@ impl Queue {
             self.delayed.clear();
         }
         if matches!(facts.emptying, Emptying::AtOnce { takes_all: true, .. }) {
-            self.turns.clear();
+            self.key_groups.clear();
             self.in_flight.clear();
             self.lease_ends = LeaseEnds::default();
             self.notes.clear();
@@ -130,7 +137,7 @@ impl Queue {
 
     pub(crate) fn stats(&self) -> QueueStats {
         QueueStats {
-            ready: (self.ready.len() + self.turns.waiting.len()) as u64,
+            ready: (self.ready.len() + self.key_groups.waiting().len()) as u64,
             delayed: Some(self.delayed.len() as u64),
             in_flight: Some(self.in_flight.len() as u64),
         }
@@ -142,6 +149,17 @@ impl Queue {
         let due = self.in_flight.values().map(|entry| &entry.stored).chain(self.ready.iter());
         let all = delayed.chain(due.map(|stored| (&stored.message, stored.published_at)));
         all.filter(|(message, _)| message.last_error().is_some()).map(|(_, time)| time).min()
+    }
+
+    /// Returns the key whose next message has waited longest behind a retry.
+    fn retrying_key(&self, now: Instant) -> Option<RetryingKey> {
+        let delayed = self.delayed.values().filter_map(|delayed| delayed.number);
+        let due = self.in_flight.values().map(|entry| &entry.stored).chain(self.ready.iter());
+        let due = due.filter(|stored| stored.message.last_error().is_some()).map(|stored| stored.number);
+        delayed
+            .chain(due)
+            .filter_map(|number| self.key_groups.blocked_by_retry(number, now))
+            .max_by_key(|key| key.wait)
     }
 
     pub(crate) fn survey(&self, facts: &LiveFacts, now: Instant) -> Survey {
@@ -163,7 +181,7 @@ impl Queue {
                 dead_lettered: Some(self.settled - self.acked - self.retried),
                 ..Totals::new(self.settled, Retries::Counted(self.retried))
             }),
-            keys: self.turns.count(now).map(|keys| KeyCounts {
+            keys: self.key_groups.count(now).map(|keys| KeyCounts {
                 retrying: if hides_retries { None } else { self.retrying_key(now) },
                 ..keys
             }),
