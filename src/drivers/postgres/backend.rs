@@ -1,24 +1,26 @@
-//! The methods of a broker on PostgreSQL.
+//! Implements [`Backend`] and [`Tools`] for PostgreSQL. Owns the connections of a broker, and passes each call to the
+//! file that has its statements.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 
-use super::driver::{Bookmark, Access, PostgresDriver};
-use super::connection::{Connection, LIMIT};
-use super::head::Surveyor;
+use super::checks::Access;
+use super::connection::Connection;
+use super::driver::PostgresDriver;
 use super::limits::Limits;
-use super::watcher::Watchers;
 use super::notifier::Notifier;
-use super::publisher::{OncePublisher, Broadcaster, NewRow, Publisher};
 use super::options::Options;
-use super::priorities::{Admission, Priorities};
+use super::publisher::{Broadcaster, NewRow, OncePublisher, PriorityGuard, Publisher};
 use super::registry::PostgresRegistry;
-use super::session::{Server, Profile};
-use super::{browse, changes, keyed, progress, queues, schema};
-use crate::broker::backend::{Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration, Reservation, StorageKey, Survey, Tools, View, Visitor};
+use super::session::{Profile, Server, TIMEOUT};
+use super::watcher::Watchers;
+use super::{browse, changes, keyed, queues, schema};
+use crate::broker::backend::{
+    Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration,
+    Reservation, StorageKey, Survey, Tools, View, Visitor,
+};
 use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats};
 use crate::clock::{LONGEST_WAIT, SystemClock};
 use crate::drivers::shared::exclusive::{Owner, Owners};
@@ -26,17 +28,14 @@ use crate::drivers::shared::facts::BrokerKind;
 use crate::drivers::shared::open_source;
 use crate::drivers::shared::publishing::batcher::Batcher;
 use crate::drivers::shared::retention::Retention;
-use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::{LastKeyFacts, MessageSource};
-
-
+use crate::source::MessageSource;
 
 const LEASE: Duration = Duration::from_secs(30);
 
-/// The time limit for counting the messages of a queue.
-const COUNT_LIMIT: Duration = Duration::from_secs(60);
+/// The timeout for counting the messages of a queue.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct PostgresBackend {
     server: Arc<Server>,
@@ -47,7 +46,7 @@ struct PostgresBackend {
     batcher: Batcher<Publisher>,
     broadcasts: Batcher<Broadcaster>,
     once: OncePublisher,
-    admission: Admission,
+    priority_guard: PriorityGuard,
     limits: Limits,
     owners: Arc<Owners<PostgresRegistry>>,
     retention: Retention,
@@ -62,15 +61,15 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
         let text = "the lease is shorter than 1 s; use at least 1 s";
         return Err(Error::new(ErrorKind::Invalid, "connect").with_message(text));
     }
-    let (limit, connections) =
-        (options.endpoint.publish_timeout.unwrap_or(LIMIT), options.source_connections);
+    let (timeout, connections) =
+        (options.endpoint.publish_timeout.unwrap_or(TIMEOUT), options.source_connections);
     let (retention, old_schema) = (options.endpoint.retention, options.endpoint.old_schema);
     let publishing = match options.sets_synchronous_commit() {
-        true => Profile::new(limit),
-        false => Profile::new(limit).with_disk(),
+        true => Profile::new(timeout),
+        false => Profile::new(timeout).with_flush(),
     };
     let server = Server::new(options);
-    let connection = Arc::new(Connection::new(&server, "publish", Profile::new(LIMIT).with_indexes()));
+    let connection = Arc::new(Connection::new(&server, "publish", Profile::new(TIMEOUT).with_indexes()));
     let open = || async {
         connection.session().await?;
         match schema::open(&connection, old_schema).await {
@@ -90,13 +89,13 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
     Ok(Broker::new(PostgresBackend {
         owners: Owners::new(PostgresRegistry::new(Arc::clone(&connection)), Arc::new(SystemClock), lease),
         connection,
-        counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_LIMIT).with_indexes())),
-        broadcasts: Batcher::new(Broadcaster(publisher.clone()), limit),
+        counting: Arc::new(Connection::new(&server, "count", Profile::new(COUNT_TIMEOUT).with_indexes())),
+        broadcasts: Batcher::new(Broadcaster(publisher.clone()), timeout),
         once: OncePublisher::new(&server, publisher.clone()),
-        admission: Admission::new(opened.lacks_priority_index),
+        priority_guard: PriorityGuard::new(opened.lacks_priority_index),
         limits: Limits::new(&server),
         retention,
-        batcher: Batcher::new(publisher, limit),
+        batcher: Batcher::new(publisher, timeout),
         notifier,
         watchers: Watchers::new(&server, connections),
         server,
@@ -106,29 +105,16 @@ pub(super) async fn connect(options: Options) -> Result<Broker> {
 
 impl PostgresBackend {
     fn driver(&self, queue: &str, access: Access) -> PostgresDriver {
-        let (connection, dead_letters) = (Arc::clone(&self.counting), access.dead_letters.clone());
-        let trimmer = Trimmer::new(self.retention, queue, &access.dead_letters, move |request| {
-            let (connection, queue) = (Arc::clone(&connection), dead_letters.clone());
-            async move { queues::trim(&connection, &queue, request).await }
-        });
-        let member = Arc::new(self.watchers.join(queue));
-        PostgresDriver {
-            progress: progress::writer(&member, queue),
-            member,
-            queue: queue.to_owned(),
-            lease: self.lease,
-            bookmark: (access.dead_letters == queue).then(Bookmark::default),
+        let watcher_handle = self.watchers.join(queue);
+        PostgresDriver::new(
+            queue,
             access,
-            surveyor: Surveyor::default(),
-            priorities: Priorities::default(),
-            empty_fetches: 0.into(),
-            row_key: Mutex::default(),
-            opener: Arc::downgrade(&self.connection),
-            trimmer,
-            keys: LastKeyFacts::default(),
-            promotes: false.into(),
-            is_drained: false.into(),
-        }
+            watcher_handle,
+            self.lease,
+            self.retention,
+            &self.connection,
+            &self.counting,
+        )
     }
 
     /// Removes expired queues if a publish has missed its queue, which may be one of them.
@@ -176,7 +162,7 @@ impl Backend for PostgresBackend {
 
     fn publish<'a>(&'a self, Publish { queue, message, delay }: Publish<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.admission.check(&self.connection, "publish", &message).await?;
+            self.priority_guard.check(&self.connection, "publish", &message).await?;
             let published =
                 self.batcher.publish(NewRow::new(queue, message, delay.unwrap_or_default())?).await;
             published.inspect_err(|error| self.sweep_after(error))
@@ -189,14 +175,14 @@ impl Backend for PostgresBackend {
 
     fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
         Box::pin(async move {
-            self.admission.check(&self.connection, "publish once", &request.message).await?;
+            self.priority_guard.check(&self.connection, "publish once", &request.message).await?;
             self.once.publish(request).await.inspect_err(|error| self.sweep_after(error))
         })
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.admission.check(&self.connection, "broadcast", &message).await?;
+            self.priority_guard.check(&self.connection, "broadcast", &message).await?;
             let send =
                 async |message| self.broadcasts.publish(NewRow::new(topic, message, Duration::ZERO)?).await;
             match send(message.clone()).await {
@@ -332,5 +318,5 @@ impl Tools for PostgresBackend {
 fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
-    assert_row(&["PostgreSQL", &time(LIMIT), &time(LEASE)]);
+    assert_row(&["PostgreSQL", &time(TIMEOUT), &time(LEASE)]);
 }

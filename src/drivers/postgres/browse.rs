@@ -1,4 +1,7 @@
-//! Lists queues, and counts and reads their messages without a lease.
+//! Lists queues, and counts and reads their messages without a lease, for the tools.
+//!
+//! In a keyed queue, a message that waits for its key is *parked*: its `due_at` is [`PARKING`] too late. So the
+//! statements here treat the two ranges of times separately.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,14 +14,12 @@ use super::keyed::{self, PARKING};
 use super::message::read;
 use super::policies::{self, without_policy};
 use super::priorities::{Index, levels, priority, with_priority};
-use super::queues::{is_missing, live_queues, name_missing};
-use super::{driver, progress};
+use super::queues::{as_missing_queue, is_missing, live_queues};
+use super::{head, progress};
 use crate::broker::backend::{KeyCounts, Part, Presence, Remark, StorageKey, Survey, View, Visitor};
 use crate::broker::{ListedQueue, QueueStats};
 use crate::codec::queue::missing;
 use crate::error::Result;
-
-
 
 const CONVERTING: &str = "the queue is being converted, so consumers receive no messages; if the conversion was \
      interrupted, run `windlass convert` again";
@@ -104,7 +105,7 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
         if keys.max_per_key == 1 && keys.oldest.is_some() {
             keys.retrying = keyed::retrying(connection, queue).await?;
         }
-        // Without a consumer, no message gets its turn.
+        // Without a consumer, no message is unparked.
         survey.oldest_other =
             survey.oldest_other.max(keyed::unattended_for(connection, queue).await?.min(keys.oldest));
     }
@@ -114,7 +115,7 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
 /// Returns a survey without the totals and the names of keys.
 pub(super) async fn count(connection: &Connection, queue: &str) -> Result<Survey> {
     let values = [(&queue as _, Type::TEXT), (&PARKING.as_secs_f64() as _, Type::FLOAT8)];
-    let rows = connection.query("stats", STATS, &values).await.map_err(name_missing(queue))?;
+    let rows = connection.query("stats", STATS, &values).await.map_err(as_missing_queue(queue))?;
     let row = rows.first().ok_or_else(|| missing("stats", queue))?;
     policies::check("stats", row)?;
     let count = |column| row.get::<_, i64>(column).unsigned_abs();
@@ -146,7 +147,7 @@ fn age(row: &Row, column: &str) -> Option<Duration> {
 
 pub(super) async fn age_of_oldest(connection: &Connection, queue: &str) -> Result<Option<Duration>> {
     let rows =
-        connection.query("stats", OLDEST, &[(&queue, Type::TEXT)]).await.map_err(name_missing(queue))?;
+        connection.query("stats", OLDEST, &[(&queue, Type::TEXT)]).await.map_err(as_missing_queue(queue))?;
     Ok(rows.first().and_then(|row| Duration::try_from_secs_f64(row.get(0)).ok()))
 }
 
@@ -198,8 +199,9 @@ struct Section<'a> {
 
 impl Section<'_> {
     async fn scan(&self, connection: &Connection, queue: &str, visitor: &mut Visitor<'_>) -> Result<()> {
+        // Parked times begin 5,000 years after 1970, so the year 6900 lies just before all of them.
         let (mut due_at, mut number) =
-            if self.times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { driver::start() };
+            if self.times.start > 0.0 { ("6900-01-01Z".to_owned(), 0) } else { head::start_position() };
         let mut smallest_page = 0;
         while visitor.wanted() > 0 {
             let wanted = visitor.wanted().max(smallest_page);
@@ -214,7 +216,8 @@ impl Section<'_> {
                 (&self.listed_levels as _, Type::INT4_ARRAY),
                 (&self.level as _, Type::INT4),
             ];
-            let rows = connection.query("browse", self.page, &values).await.map_err(name_missing(queue))?;
+            let rows =
+                connection.query("browse", self.page, &values).await.map_err(as_missing_queue(queue))?;
             rows.first().map_or(Ok(()), |row| policies::check("browse", row))?;
             smallest_page = SKIPPING_PAGE;
             for ((message, token), row) in read("browse", &rows, queue)?.into_iter().zip(&rows) {
@@ -223,7 +226,7 @@ impl Section<'_> {
                     smallest_page = 0;
                 }
             }
-            let Some(next) = rows.last().and_then(driver::position_of) else { break };
+            let Some(next) = rows.last().and_then(head::position_of) else { break };
             (due_at, number) = next;
         }
         Ok(())

@@ -1,13 +1,14 @@
-//! Changes waiting messages by their numbers, without a delivery.
+//! Deletes, expedites and leases waiting messages by their numbers, for the tools. No source is involved.
 
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
-use super::queues::{name_missing, row_key};
+use super::queues::{as_missing_queue, row_key};
 use super::statements::{DELETE_WAITING, RUN_NOW};
 use crate::broker::backend::{Change, Hold, StorageKey};
 use crate::error::Result;
 
+/// Returns the number of changed messages. Skips those that another transaction has locked.
 pub(super) async fn apply(
     connection: &Connection,
     queue: &str,
@@ -19,12 +20,14 @@ pub(super) async fn apply(
         Change::RunNow => ("run messages now", &RUN_NOW),
     };
     let numbers = Vec::from_iter(keys.iter().filter_map(StorageKey::number));
-    let statement = statement.by(row_key(connection, operation).await.map_err(name_missing(queue))?);
+    let statement = statement.by(row_key(connection, operation).await.map_err(as_missing_queue(queue))?);
     let rows =
         connection.query(operation, statement, &[(&queue, Type::TEXT), (&numbers, Type::INT8_ARRAY)]).await?;
     Ok(rows.len() as u64)
 }
 
+/// Takes one step in the redrive of a dead letter, which is leased while its copy is published. Returns false if the
+/// row is gone, or for [`Hold::Take`], if it is already leased.
 pub(super) async fn hold(connection: &Connection, queue: &str, step: Hold, key: &StorageKey) -> Result<bool> {
     let statement = match step {
         Hold::Take => {

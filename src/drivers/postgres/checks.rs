@@ -1,4 +1,7 @@
-//! Checks that a source can work, and finds what slows it down.
+//! Checks that a source can work, and finds what slows it down. The driver runs these when a source opens, and
+//! periodically.
+//!
+//! An error fails the check. A problem with which the source can go on is added to the [`Findings`].
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,11 +11,10 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
-use super::driver::Access;
-use super::head::{Head, Pace};
+use super::head::{Head, ProbeTiming};
 use super::policies::{hidden_rows, without_policy};
 use super::priorities::{Index, index_columns};
-use super::queues::{live_queues, name_missing};
+use super::queues::{as_missing_queue, live_queues};
 use super::statements::{RowKey, row_key_columns};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::{missing, taken};
@@ -20,10 +22,10 @@ use crate::engine::{Check, Findings};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The number of dead rows in one queue that deserves a warning.
-const TOO_MANY: u32 = 10_000;
+const DEAD_ROW_WARNING: u32 = 10_000;
 
 /// A transaction that is younger than this, in seconds, deserves no warning.
-const OLD: i64 = 5;
+const OLD_TRANSACTION_SECONDS: i64 = 5;
 
 /// Describes what a source of the queue `$1` with the dead-letter queue `$2` would find.
 const INSPECT: &str = concat!(
@@ -75,6 +77,17 @@ WHERE queue = $1 AND due_at < now() - interval '5 s' AND leased_until = '-infini
 /// The time in which a source fetches several times if its polls find a message.
 const SEVERAL_POLLS: Duration = Duration::from_secs(1);
 
+/// The relation of a source to its queue and its dead-letter queue.
+pub(super) struct Access {
+    pub(super) dead_letters: String,
+    /// True if the program has named the dead-letter queue, so that the source must not create it.
+    pub(super) is_chosen: bool,
+    /// True if the source discards its dead letters, so that their queue need not exist.
+    pub(super) discards: bool,
+    /// True for the source of an exclusive queue.
+    pub(super) is_owner: bool,
+}
+
 /// The checks of one source.
 pub(super) struct Checks<'a> {
     pub(super) connection: &'a Connection,
@@ -92,7 +105,7 @@ impl Checks<'_> {
         let Self { connection, check: Check { operation, is_first }, queue } = *self;
         let Access { dead_letters, is_chosen, discards, is_owner } = access;
         let values = [(&queue as _, Type::TEXT), (dead_letters as _, Type::TEXT)];
-        let rows = connection.query(operation, INSPECT, &values).await.map_err(name_missing(queue))?;
+        let rows = connection.query(operation, INSPECT, &values).await.map_err(as_missing_queue(queue))?;
         let found = rows.first().ok_or_else(|| missing(operation, queue))?;
         let is = |column| found.get::<_, bool>(column);
         let is_exclusive = found.get::<_, Option<bool>>("is_exclusive");
@@ -141,7 +154,7 @@ impl Checks<'_> {
                 self.connection.query(self.check.operation, OVERDUE, &[(&self.queue, Type::TEXT)]).await?;
             Ok(rows.first().map(|row| row.get(0)))
         };
-        // An idle source hardly fetches, so its look needs no further statement.
+        // An idle source hardly fetches, so with fewer than three empty fetches the check needs no further statement.
         let before @ 3.. = empty_fetches.load(Relaxed) else { return Ok(()) };
         let Some(number) = overdue().await? else { return Ok(()) };
         SystemClock.sleep(SEVERAL_POLLS).await;
@@ -159,18 +172,20 @@ impl Checks<'_> {
     /// counting takes too long.
     pub(super) async fn check_dead_rows(&self, findings: &mut Findings) -> Result<u32> {
         let Self { connection, check, queue } = *self;
-        let count = async || match Head::start().survey(connection, check.operation, queue, Pace::PLAIN).await
+        let count = async || match Head::start()
+            .probe(connection, check.operation, queue, ProbeTiming::PLAIN)
+            .await
         {
             // Fetches may still work, because they start at their head.
             Err(error) if error.kind() == ErrorKind::Timeout => Ok(None),
-            surveyed => surveyed.map(|(_, dead)| Some(dead)),
+            probed => probed.map(|(_, dead)| Some(dead)),
         };
         let mut dead = count().await?;
-        if dead >= Some(TOO_MANY) {
+        if dead >= Some(DEAD_ROW_WARNING) {
             // The first scan has marked the rows that no transaction can see, so this one skips them.
             dead = count().await?;
         }
-        if let Some(few @ ..TOO_MANY) = dead {
+        if let Some(few @ ..DEAD_ROW_WARNING) = dead {
             return Ok(few);
         }
         let holder = match connection.query(check.operation, HOLDER, &[]).await {
@@ -214,7 +229,7 @@ fn choose_key(found: &Row, findings: &mut Findings) -> RowKey {
 fn describe(holder: &Row) -> Option<String> {
     let name: &str = holder.get("name");
     let age = match holder.get::<_, Option<i64>>("seconds") {
-        Some(..OLD) => return None,
+        Some(..OLD_TRANSACTION_SECONDS) => return None,
         Some(seconds) => format!(", open for {seconds} s"),
         None => String::new(),
     };

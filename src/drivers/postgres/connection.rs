@@ -1,4 +1,7 @@
-//! Runs statements within a time limit, and replaces a connection that is lost or silent.
+//! Runs statements within a timeout, and replaces a connection that is lost or does not respond.
+//!
+//! A [`Connection`] outlives its sockets, each of which is a [`Session`]. Concurrent calls are pipelined on the same
+//! one. No statement is repeated here, because after a timeout or a disconnect it may have taken effect.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -7,29 +10,21 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_postgres::Row;
-use tokio_postgres::types::{ToSql, Type};
 
-use super::session::{Server, no_answer, Profile, Session};
+use super::session::{Profile, Server, Session, TIMEOUT, Values, no_response};
 use crate::clock::{SystemClock, within};
 use crate::drivers::shared::connecting::reconnect::Reconnecting;
 use crate::error::{Error, ErrorKind, Result};
 
-
-
-/// The time limit for connecting, and for most statements. It is shorter than that of the engine, so that a silent
-/// connection is replaced.
-pub(super) const LIMIT: Duration = Duration::from_secs(8);
-
-/// The time limit for closing.
-pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(1);
-
-/// The values of a statement, with their types.
-pub(super) type Values<'a> = [(&'a (dyn ToSql + Sync), Type)];
+/// The timeout for closing.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection that opens when it is needed, and again after it was lost.
 pub(super) struct Connection {
     session: Reconnecting<Session>,
+    /// The settings for calls that bring none.
     profile: Profile,
+    /// The tasks that cancel the statements of abandoned sessions.
     cancelling: Mutex<JoinSet<Option<()>>>,
 }
 
@@ -100,7 +95,7 @@ impl Connection {
         self.run(operation, &self.profile, execute).await
     }
 
-    /// Runs `work` on an open session, within the time limit of `profile`.
+    /// Runs `work` on an open session, within the timeout of `profile`.
     pub(super) async fn run<T>(
         &self,
         operation: &'static str,
@@ -108,32 +103,32 @@ impl Connection {
         work: impl AsyncFnOnce(&Session) -> Result<T>,
     ) -> Result<T> {
         let (session, _permit) = loop {
-            let session = within(&SystemClock, LIMIT, self.session()).await.ok_or_else(no_answer)??;
+            let session = within(&SystemClock, TIMEOUT, self.session()).await.ok_or_else(no_response)??;
             if let Some(permit) = session.permit().await {
                 break (session, permit);
             }
         };
         let running = Box::pin(work(&session));
-        within(&SystemClock, profile.limit, running).await.unwrap_or_else(|| {
+        within(&SystemClock, profile.timeout, running).await.unwrap_or_else(|| {
             self.abandon(operation, Arc::clone(&session));
             Err(Error::new(ErrorKind::Timeout, operation))
         })
     }
 
-    /// Gives up a session that has not answered in time.
+    /// Gives up a session that has not responded in time.
     pub(super) fn abandon(&self, operation: &'static str, session: Arc<Session>) {
         session.lose(Error::new(ErrorKind::Timeout, operation));
         let mut tasks = self.cancelling.lock();
         while tasks.try_join_next().is_some() {}
         // Otherwise, the session could wait for a lost standby for ever, and use up a connection.
-        tasks.spawn(async move { within(&SystemClock, LIMIT, Box::pin(session.cancel())).await });
+        tasks.spawn(async move { within(&SystemClock, TIMEOUT, Box::pin(session.cancel())).await });
     }
 
     pub(super) async fn close(&self) {
         if let Some(session) = self.session.close() {
-            within(&SystemClock, CLOSE_LIMIT, session.close()).await;
+            within(&SystemClock, CLOSE_TIMEOUT, session.close()).await;
         }
         let mut tasks = take(&mut *self.cancelling.lock());
-        within(&SystemClock, CLOSE_LIMIT, async { while tasks.join_next().await.is_some() {} }).await;
+        within(&SystemClock, CLOSE_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
     }
 }

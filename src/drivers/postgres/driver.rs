@@ -1,5 +1,14 @@
-//! Fetches and settles the messages of one source.
+//! Implements [`Driver`]: fetches and settles the messages of one source.
+//!
+//! A message is a row of `windlass.messages`. A fetch leases it by setting `leased_until` and changing `delivery`. A
+//! settlement takes effect only if `delivery` is still that of its [`Token`], so a late one cannot touch a message that
+//! was delivered again.
+//!
+//! The statements that lease messages are here, and follow the rules in [`statements`](super::statements), which has
+//! those that settle. A fetch may start behind dead rows ([`head`](super::head)), takes higher priorities first
+//! ([`priorities`](super::priorities)), and in a keyed queue first promotes parked messages ([`keyed`]).
 
+use std::cmp::Reverse;
 use std::collections::hash_map::{Entry, HashMap};
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,450 +22,35 @@ use serde_json::{Value, json};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::checks::Checks;
+use super::checks::{Access, Checks};
 use super::connection::Connection;
-use super::head::{Head, Surveyor, LevelHeads};
+use super::head::{Head, HeadTracker, LevelHeads, Position, position_of};
 use super::keyed::{self, Promotion};
-use super::watcher::{Member, SETTLING, closed, FETCHING};
 use super::message::{Mark, Token, properties, read};
+use super::priorities::{Index, levels, priority, with_priority};
+use super::progress;
 use super::publisher::remove_expired_keys;
-use super::priorities::{self, Index, Priorities, levels, priority, with_priority};
 use super::queues::{self, live_queues};
+use super::session::{FETCHING, SETTLING};
 use super::statements::{ACK, RowKey, SETTLE, Statement};
+use super::watcher::{WatcherHandle, closed};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
 use crate::codec::queue::{missing, taken};
 use crate::drivers::shared::progress::ProgressWriter;
+use crate::drivers::shared::retention::Retention;
 use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::engine::{Action, Check, Credit, Driver, Fetch, Findings, RetryStore, SourceFacts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{Capabilities, Destination, KeyFacts, LastKeyFacts, Nack, Settlement};
 
-
-
 /// The pauses before a locked message is tried again, in milliseconds. A dropped transaction needs a moment to roll
 /// back.
-const LOCKED: [u64; 5] = [10, 20, 40, 80, 160];
+const LOCKED_PAUSES_MS: [u64; 5] = [10, 20, 40, 80, 160];
 
-/// The delays of messages whose handler succeeded and did not commit.
+/// The retry delays of messages whose handler called `claim` and succeeded, but did not commit the ack.
 const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));
-
-/// Fetches and settles the messages of one queue for one source.
-pub(super) struct PostgresDriver {
-    pub(super) member: Arc<Member>,
-    pub(super) progress: ProgressWriter,
-    pub(super) queue: String,
-    pub(super) access: Access,
-    pub(super) lease: Duration,
-    /// Only for a dead-letter queue.
-    pub(super) bookmark: Option<Bookmark>,
-    pub(super) surveyor: Surveyor,
-    pub(super) priorities: Priorities,
-    /// The number of fetches since the last message.
-    pub(super) empty_fetches: AtomicU32,
-    /// Chosen by the last look.
-    pub(super) row_key: Mutex<RowKey>,
-    /// The connection of the broker, for the first look. A source chooses its own ones when it first receives.
-    pub(super) opener: Weak<Connection>,
-    pub(super) trimmer: Trimmer,
-    pub(super) keys: LastKeyFacts,
-    /// True if the last fetch has found a keyed queue, or a conversion.
-    pub(super) promotes: AtomicBool,
-    /// True if the last fetch has taken all that a keyed queue had to give.
-    pub(super) is_drained: AtomicBool,
-}
-
-/// The relation of a source to its queue and its dead-letter queue.
-pub(super) struct Access {
-    pub(super) dead_letters: String,
-    /// True if the program has named the dead-letter queue, so that the source must not create it.
-    pub(super) is_chosen: bool,
-    /// True if the source discards its dead letters, so that their queue need not exist.
-    pub(super) discards: bool,
-    /// True for the source of an exclusive queue.
-    pub(super) is_owner: bool,
-}
-
-/// The state of a delivery after a settlement.
-#[derive(Clone, Copy, PartialEq)]
-enum State {
-    Settled,
-    /// The message is deleted.
-    Gone,
-    /// The message was delivered again, or requeued.
-    Stale,
-    /// Another transaction has locked the message.
-    Locked,
-}
-
-impl PostgresDriver {
-    fn row_key(&self) -> MutexGuard<'_, RowKey> {
-        self.row_key.lock()
-    }
-
-    /// Leases by priority if the queue has any. A source of dead letters goes by its bookmark instead.
-    async fn lease(&self, connection: &Connection, max: usize, bytes: usize) -> Result<Vec<Row>> {
-        let index = if self.bookmark.is_some() { Index::Missing } else { self.priorities.index() };
-        let head = self.surveyor.refresh(connection, &self.queue, index).await?;
-        let (head, row_key) = (head.as_deref(), *self.row_key());
-        let (queue, lease, is_owner) = (&*self.queue, self.lease, self.access.is_owner);
-        let request = Request { connection, queue, max, bytes, lease, is_owner, row_key, index };
-        if let Some(bookmark) = &self.bookmark {
-            return lease_behind(bookmark, &request, head).await;
-        }
-        if !self.priorities.are_in_use() && head.is_none_or(|head| head.levels.is_none()) {
-            let rows = request.by_time(head).await?;
-            if !self.priorities.note_fetch(&rows) {
-                return Ok(rows);
-            }
-        }
-        let rows = Box::pin(request.by_priority(head)).await?;
-        self.priorities.note_fetch(&rows);
-        Ok(rows)
-    }
-
-    async fn promote(&self, connection: &Connection) -> Result<Promotion> {
-        match self.promotes.load(Relaxed) {
-            true => Box::pin(keyed::promote(connection, "receive", &self.queue, false)).await,
-            false => Ok(Promotion::default()),
-        }
-    }
-
-    fn follow_keys(&self, settings: keyed::Settings, promotion: &Promotion) {
-        self.keys.set(KeyFacts::of_broker(settings.max_per_key, promotion.has_waiting));
-        self.surveyor.set_keyed(settings.max_per_key.is_some());
-        let has_promoted = self.promotes.swap(settings.needs_promotion(), Relaxed);
-        if settings.needs_promotion() && (promotion.has_more || !has_promoted) {
-            self.member.note_keyed_queue();
-            self.member.wake();
-        }
-    }
-
-    /// Leases and reads messages, unless another source has claimed the name of a deleted queue.
-    async fn take(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
-        let connection = self.member.connection()?;
-        // Both statements share a round trip. The server runs them in this order.
-        let (promotion, rows) = join(self.promote(&connection), self.lease(&connection, max, bytes)).await;
-        let rows = rows?;
-        if let Some(row) = rows.first() {
-            let is_empty = row.get::<_, Option<i64>>("number").is_none();
-            self.follow_keys(keyed::Settings::of(row), promotion.as_ref().unwrap_or(&Promotion::default()));
-            // Leased messages must reach the engine. If the error lasts, the queue runs dry, and a later fetch reports it.
-            if is_empty {
-                promotion?;
-            }
-        }
-        if rows.first().is_some_and(|row| row.get("is_taken")) {
-            return Err(taken("receive", &self.queue));
-        }
-        let mut messages = read("receive", &rows, &self.queue)?;
-        if self.priorities.are_in_use() {
-            priorities::sort(&mut messages);
-        }
-        Ok(messages)
-    }
-
-    /// Returns the argument of [`SETTLE`] for one action.
-    fn change(&self, token: &Token, action: &Action, claimed: bool) -> Result<Value> {
-        Ok(match action {
-            // Retries the message, unless the transaction of the handler has deleted it.
-            Action::Remove if claimed && token.needs_commit() => {
-                json!({ "delay": UNCOMMITTED.delay(token.attempt, 0).as_secs_f64(), "attempt": token.attempt + 1 })
-            }
-            Action::Remove => json!({ "remove": true }),
-            Action::Requeue => with_mark(token, json!({}))?,
-            Action::Extend => with_mark(token, json!({ "lease": self.lease.as_secs_f64() }))?,
-            // The engine changes only the attempt and the headers of a copy, so the row keeps its id and its body.
-            Action::Retry { message, delay } => json!({
-                "delay": delay.min(&LONGEST_WAIT).as_secs_f64(),
-                "attempt": message.attempt(),
-                "properties": properties(&message.with_error_header())?,
-            }),
-            Action::DeadLetter(message) => json!({
-                "delay": 0,
-                "attempt": 1,
-                "queue": self.access.dead_letters,
-                "properties": properties(message)?,
-            }),
-        })
-    }
-
-    /// Deletes the messages of plain acks. Returns `None` if the batch has other actions.
-    async fn try_ack(&self, batch: &[(&Token, &Action, bool)]) -> Result<Option<Vec<State>>> {
-        if !batch.iter().all(|(_, action, claimed)| matches!(action, Action::Remove) && !claimed) {
-            return Ok(None);
-        }
-        let keys = || batch.iter().map(|(token, ..)| (token.number, token.delivery));
-        let (numbers, deliveries): (Vec<_>, Vec<_>) = BTreeSet::from_iter(keys()).into_iter().unzip();
-        let values = [(&numbers as _, Type::INT8_ARRAY), (&deliveries as _, Type::INT4_ARRAY)];
-        let statement = ACK.by(*self.row_key());
-        let rows = self.member.connection()?.query_frequent("settle", &SETTLING, statement, &values).await?;
-        let deleted: HashSet<(i64, i32)> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
-        // The next try finds out why a message is left.
-        Ok(Some(
-            keys().map(|key| if deleted.contains(&key) { State::Settled } else { State::Locked }).collect(),
-        ))
-    }
-
-    /// Carries out each action whose message is not locked.
-    async fn try_settle(&self, batch: &[(&Token, &Action, bool)]) -> Result<Vec<State>> {
-        let mut changes = HashMap::new();
-        for (token, action, claimed) in batch {
-            let change = self.change(token, action, *claimed)?;
-            match (action, changes.entry(format!("{}.{}", token.number, token.delivery))) {
-                // Another action of this batch settles the message, so its lease needs no extension.
-                (Action::Extend, Entry::Occupied(_)) => {}
-                (_, entry) => drop(entry.insert_entry(change)),
-            }
-        }
-        let changes = Value::from_iter(changes).to_string();
-        let numbers: Vec<_> = batch.iter().map(|(token, ..)| token.number).collect();
-        let values = [(&numbers as _, Type::INT8_ARRAY), (&changes as _, Type::TEXT)];
-        let (mut found, mut settled) = (HashMap::new(), HashSet::new());
-        let statement = SETTLE.by(*self.row_key());
-        for row in self.member.connection()?.query("settle", statement, &values).await? {
-            let number: i64 = row.get("number");
-            match row.get::<_, Option<i32>>("delivery") {
-                Some(delivery) => _ = found.insert(number, delivery),
-                None => _ = settled.insert(number),
-            }
-        }
-        let state = |token: &Token| match found.get(&token.number) {
-            None => State::Gone,
-            Some(delivery) if *delivery != token.delivery => State::Stale,
-            Some(_) if settled.contains(&token.number) => State::Settled,
-            Some(_) => State::Locked,
-        };
-        Ok(batch.iter().map(|(token, ..)| state(token)).collect())
-    }
-
-    /// Carries out all actions. Waits a moment for messages that are locked.
-    async fn settle_all(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
-        let batch: Vec<_> = batch.iter().map(|(token, action)| (token, action, token.is_claimed())).collect();
-        let mut states = match self.try_ack(&batch).await? {
-            Some(states) => states,
-            None => self.try_settle(&batch).await?,
-        };
-        for pause in LOCKED {
-            let waits =
-                |index: &usize| states[*index] == State::Locked && !matches!(batch[*index].1, Action::Extend);
-            let locked: Vec<_> = (0..batch.len()).filter(waits).collect();
-            if locked.is_empty() {
-                break;
-            }
-            SystemClock.sleep(Duration::from_millis(pause)).await;
-            let again: Vec<_> = locked.iter().map(|index| batch[*index]).collect();
-            for (index, state) in locked.into_iter().zip(self.try_settle(&again).await?) {
-                states[index] = state;
-            }
-        }
-        let settled = states.into_iter().zip(batch);
-        Ok(settled.map(|(state, (token, action, claimed))| result(state, token, action, claimed)).collect())
-    }
-
-    /// Creates the default dead-letter queue again. If that fails, or the user chose the queue, only dead letters fail.
-    async fn settle_without_dead_letter_queue(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
-        let queue = &self.access.dead_letters;
-        let mut error = missing("dead-letter", queue);
-        if !self.access.is_chosen {
-            match queues::insert(&*self.member.connection()?, &[queue]).await {
-                Ok(()) => return self.settle_all(batch).await,
-                Err(cause) => error = error.with_source(cause),
-            }
-        }
-        let others: Vec<_> = batch.iter().filter(|item| !is_dead_letter(item)).cloned().collect();
-        let mut others = self.settle_all(&others).await?.into_iter();
-        let result = |item| if is_dead_letter(item) { Some(Err(error.clone())) } else { others.next() };
-        Ok(batch.iter().filter_map(result).collect())
-    }
-}
-
-/// Adds the mark of a delivery to a change, if it has one.
-fn with_mark(token: &Token, mut change: Value) -> Result<Value> {
-    if let Some(Mark { attempt, properties }) = token.mark()? {
-        change["attempt"] = attempt.into();
-        change["properties"] = properties.into();
-    }
-    Ok(change)
-}
-
-/// Starts behind the bookmark. If there is none, or no message follows it, starts at the head.
-async fn lease_behind(bookmark: &Bookmark, request: &Request<'_>, head: Option<&Head>) -> Result<Vec<Row>> {
-    let (marked, first) = (bookmark.get(SystemClock.now()).map(Head::at), Head::start());
-    let mut rows = Vec::new();
-    for start in marked.iter().chain([head.unwrap_or(&first)]) {
-        rows = request.by_time(Some(start)).await?;
-        if let Some(last) = rows.last().and_then(position_of) {
-            bookmark.advance(last, SystemClock.now());
-            break;
-        }
-        bookmark.clear();
-    }
-    Ok(rows)
-}
-
-/// Repeats after a deadlock or a failover, and while the server is full or a password is being replaced.
-fn is_worth_repeating(error: &Error) -> bool {
-    error.is_transient() && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized)
-}
-
-fn is_dead_letter((_, action): &(Token, Action)) -> bool {
-    matches!(action, Action::DeadLetter(_))
-}
-
-/// Converts the state of a delivery to the result of its action.
-fn result(state: State, token: &Token, action: &Action, claimed: bool) -> Result<()> {
-    let stale = Error::new(ErrorKind::Stale, "settle");
-    match (state, action) {
-        (State::Settled, Action::Remove) if claimed && token.needs_commit() => Err(stale.with_message(
-            "the handler called `postgres::claim`, but did not commit the ack; run `windlass.ack` in your \
-             transaction, and commit before the handler returns",
-        )),
-        // The handler has acked the message.
-        (State::Gone, _) if claimed => Ok(()),
-        // A locked message needs no lease, because no other consumer can receive it.
-        (State::Settled, _) | (State::Locked, Action::Extend) => Ok(()),
-        (State::Locked, _) => Err(stale.with_message(
-            "an open transaction has locked the message's row; if this persists, find that transaction in \
-             `pg_stat_activity` and end it",
-        )),
-        (State::Gone | State::Stale, _) => Err(stale),
-    }
-}
-
-impl Driver for PostgresDriver {
-    type Token = Token;
-
-    fn queue_name(&self) -> &str {
-        &self.queue
-    }
-
-    fn dead_letter_destination(&self, _: &Message) -> Destination {
-        Destination::Queue(self.access.dead_letters.clone())
-    }
-
-    fn facts(&self) -> SourceFacts {
-        SourceFacts {
-            is_worth_repeating,
-            // One statement polls for all sources.
-            poll_interval: LONGEST_WAIT,
-            needs_checks: true,
-            retry_store: RetryStore::Message,
-            keys: self.keys.get(),
-            lost_connections: self.member.lost_connections(),
-            ..SourceFacts::new("postgresql", Capabilities::new().with_lease(Some(self.lease)))
-        }
-    }
-
-    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        // An empty fetch would only delay the acks that free the keys. Each change ends the wait that follows.
-        if self.is_drained.swap(false, Relaxed) {
-            return Ok(Vec::new());
-        }
-        self.member.begin_fetch();
-        // All errors are transient here. The source had its permissions when it opened, so they may return.
-        let messages = self.take(max, bytes).await.map_err(|error| error.with_transient(true))?;
-        if self.promotes.load(Relaxed) && (1..max).contains(&messages.len()) {
-            let size: usize = messages.iter().map(|(message, _)| message.size()).sum();
-            self.is_drained.store(size < bytes / 2, Relaxed);
-        }
-        self.surveyor.note_fetched(messages.len());
-        self.progress.note_fetch(messages.len());
-        let empty_fetches = self.empty_fetches.load(Relaxed).saturating_add(1);
-        self.empty_fetches.store(if messages.is_empty() { empty_fetches } else { 0 }, Relaxed);
-        Ok(messages
-            .into_iter()
-            .map(|(message, token)| (message.with_metadata(token.clone()), token))
-            .collect())
-    }
-
-    async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
-        let settled = self.settle_all(batch).await;
-        if batch.iter().any(|(_, action)| matches!(action, Action::Requeue)) {
-            self.bookmark.iter().for_each(Bookmark::clear);
-        }
-        let has_dead_letters = batch.iter().any(is_dead_letter);
-        let settled = match settled {
-            Err(error) if queues::is_missing(&error) && has_dead_letters => {
-                Box::pin(self.settle_without_dead_letter_queue(batch)).await
-            }
-            settled => settled,
-        };
-        if self.promotes.load(Relaxed) {
-            self.member.wake();
-        }
-        if let Ok(results) = &settled {
-            self.progress.note_batch(batch, results);
-        }
-        if has_dead_letters && settled.is_ok() {
-            self.trimmer.wake();
-        }
-        settled
-    }
-
-    async fn prefetch(&self, Credit { limits, .. }: Credit) -> Result<()> {
-        // In a keyed queue, a skipped message is only late, because it holds its key.
-        self.surveyor
-            .set_skipping(!limits.ordered || self.keys.get().keeps_order() || self.bookmark.is_some());
-        Ok(())
-    }
-
-    fn note_settlement(&self, token: &Token, _: u32, settlement: &Settlement) {
-        if matches!(settlement, Settlement::Nack(Nack::DeadLetter { .. })) {
-            token.give_up();
-        }
-    }
-
-    fn note_mark(&self, token: &Token, marked: &Message) {
-        token.set_mark(marked);
-    }
-
-    async fn wait(&self) {
-        match self.surveyor.head() {
-            None => self.member.wait(None).await,
-            Some((head, end)) => tokio::select! {
-                () = self.member.wait(Some(head)) => {}
-                () = SystemClock.sleep_until(end) => {}
-            },
-        }
-    }
-
-    async fn check(&self, check: Check) -> Result<Findings> {
-        let connection = match check.is_first {
-            true => self.opener.upgrade().ok_or_else(closed)?,
-            false => self.member.connection()?,
-        };
-        let checks = Checks { connection: &connection, check, queue: &self.queue };
-        let mut findings = Findings::default();
-        let (row_key, index) = checks.check_access(&self.access, &mut findings).await?;
-        *self.row_key() = row_key;
-        self.priorities.set_index(index);
-        self.trimmer.wake();
-        if !check.is_first {
-            remove_expired_keys(&connection).await;
-        }
-        if self.promotes.load(Relaxed)
-            && let Some(cause) = keyed::recheck(&connection, check.operation, &self.queue).await?
-        {
-            findings.block("conversion", cause);
-        }
-        if self.surveyor.note_dead_rows(checks.check_dead_rows(&mut findings).await?) {
-            self.member.wake();
-        }
-        checks.check_locks(&self.empty_fetches, &mut findings).await?;
-        Ok(findings)
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.progress.close();
-        self.trimmer.close().await;
-        self.member.close().await;
-        Ok(())
-    }
-}
-
-// JOINED: The statements that lease messages. They follow the rules in [`statements`](super::statements).
 
 /// Leases up to `$2` of the messages that `$due` locks, until they have `$4` bytes. Returns no row if the queue does not
 /// exist, and one row without a number if it is empty.
@@ -607,25 +201,480 @@ static BY_PRIORITY: Statement = fetch_urgent_first!(
     has_priorities: "EXISTS (SELECT FROM top)"
 );
 
-/// The arguments that each of these statements takes.
-pub(super) struct Request<'a> {
-    pub(super) connection: &'a Connection,
-    pub(super) queue: &'a str,
-    pub(super) max: usize,
-    pub(super) bytes: usize,
-    pub(super) lease: Duration,
-    pub(super) is_owner: bool,
-    pub(super) row_key: RowKey,
-    pub(super) index: Index,
+/// The time after which a fetch ignores its [`Bookmark`], to find the messages that others have returned.
+const BOOKMARK_LIFETIME: Duration = Duration::from_secs(1);
+
+/// The state of a delivery after a settlement.
+#[derive(Clone, Copy, PartialEq)]
+enum DeliveryState {
+    Settled,
+    /// The message is deleted.
+    Gone,
+    /// The message was delivered again, or requeued.
+    Stale,
+    /// Another transaction has locked the message.
+    Locked,
 }
 
-impl Request<'_> {
+/// Fetches and settles the messages of one queue for one source.
+pub(super) struct PostgresDriver {
+    watcher_handle: Arc<WatcherHandle>,
+    progress: ProgressWriter,
+    queue: String,
+    access: Access,
+    lease: Duration,
+    /// Only for a source that reads a dead-letter queue.
+    bookmark: Option<Bookmark>,
+    head_tracker: HeadTracker,
+    priorities: Priorities,
+    /// The number of fetches since the last message.
+    empty_fetches: AtomicU32,
+    /// Chosen by the last check.
+    row_key: Mutex<RowKey>,
+    /// The connection of the broker, for the first check. A source chooses its own ones when it first receives.
+    opener: Weak<Connection>,
+    trimmer: Trimmer,
+    keys: LastKeyFacts,
+    /// True if the last fetch has found a keyed queue, or a conversion.
+    promotes: AtomicBool,
+    /// True if the last fetch has taken all that a keyed queue had to give. The next fetch then skips the server.
+    is_drained: AtomicBool,
+}
+
+impl PostgresDriver {
+    /// Creates a driver. It runs its first check on the connection `opener`, and trims dead letters on `counting`.
+    pub(super) fn new(
+        queue: &str,
+        access: Access,
+        watcher_handle: WatcherHandle,
+        lease: Duration,
+        retention: Retention,
+        opener: &Arc<Connection>,
+        counting: &Arc<Connection>,
+    ) -> Self {
+        let (connection, dead_letters) = (Arc::clone(counting), access.dead_letters.clone());
+        let trimmer = Trimmer::new(retention, queue, &access.dead_letters, move |request| {
+            let (connection, queue) = (Arc::clone(&connection), dead_letters.clone());
+            async move { queues::trim(&connection, &queue, request).await }
+        });
+        let watcher_handle = Arc::new(watcher_handle);
+        Self {
+            progress: progress::writer(&watcher_handle, queue),
+            watcher_handle,
+            queue: queue.to_owned(),
+            lease,
+            bookmark: (access.dead_letters == queue).then(Bookmark::default),
+            access,
+            head_tracker: HeadTracker::default(),
+            priorities: Priorities::default(),
+            empty_fetches: 0.into(),
+            row_key: Mutex::default(),
+            opener: Arc::downgrade(opener),
+            trimmer,
+            keys: LastKeyFacts::default(),
+            promotes: false.into(),
+            is_drained: false.into(),
+        }
+    }
+
+    fn row_key(&self) -> MutexGuard<'_, RowKey> {
+        self.row_key.lock()
+    }
+
+    /// Leases by priority if the queue has any. A source of dead letters goes by its bookmark instead.
+    async fn lease(&self, connection: &Connection, max: usize, bytes: usize) -> Result<Vec<Row>> {
+        let index = if self.bookmark.is_some() { Index::Missing } else { self.priorities.index() };
+        let head = self.head_tracker.refresh(connection, &self.queue, index).await?;
+        let (head, row_key) = (head.as_deref(), *self.row_key());
+        let (queue, lease, is_owner) = (&*self.queue, self.lease, self.access.is_owner);
+        let request = FetchQuery { connection, queue, max, bytes, lease, is_owner, row_key, index };
+        if let Some(bookmark) = &self.bookmark {
+            return lease_behind(bookmark, &request, head).await;
+        }
+        if !self.priorities.are_in_use() && head.is_none_or(|head| head.levels.is_none()) {
+            let rows = request.by_time(head).await?;
+            if !self.priorities.note_fetch(&rows) {
+                return Ok(rows);
+            }
+        }
+        let rows = Box::pin(request.by_priority(head)).await?;
+        self.priorities.note_fetch(&rows);
+        Ok(rows)
+    }
+
+    async fn promote(&self, connection: &Connection) -> Result<Promotion> {
+        match self.promotes.load(Relaxed) {
+            true => Box::pin(keyed::promote(connection, "receive", &self.queue, false)).await,
+            false => Ok(Promotion::default()),
+        }
+    }
+
+    /// Takes over what a fetch has found out about the keys. Ends the next wait if there is more to promote.
+    fn follow_keys(&self, settings: keyed::Settings, promotion: &Promotion) {
+        self.keys.set(KeyFacts::of_broker(settings.max_per_key, promotion.has_waiting));
+        self.head_tracker.set_keyed(settings.max_per_key.is_some());
+        let has_promoted = self.promotes.swap(settings.needs_promotion(), Relaxed);
+        if settings.needs_promotion() && (promotion.has_more || !has_promoted) {
+            self.watcher_handle.note_keyed_queue();
+            self.watcher_handle.wake();
+        }
+    }
+
+    /// Leases and reads messages, unless another source has claimed the name of a deleted queue.
+    async fn take(&self, max: usize, bytes: usize) -> Result<Vec<(Message, Token)>> {
+        let connection = self.watcher_handle.connection()?;
+        // Both statements share a round trip. The server runs them in this order.
+        let (promotion, rows) = join(self.promote(&connection), self.lease(&connection, max, bytes)).await;
+        let rows = rows?;
+        if let Some(row) = rows.first() {
+            let is_empty = row.get::<_, Option<i64>>("number").is_none();
+            self.follow_keys(keyed::Settings::of(row), promotion.as_ref().unwrap_or(&Promotion::default()));
+            // Leased messages must reach the engine. If the error lasts, the queue runs dry, and a later fetch reports it.
+            if is_empty {
+                promotion?;
+            }
+        }
+        if rows.first().is_some_and(|row| row.get("is_taken")) {
+            return Err(taken("receive", &self.queue));
+        }
+        let mut messages = read("receive", &rows, &self.queue)?;
+        if self.priorities.are_in_use() {
+            sort_by_priority(&mut messages);
+        }
+        Ok(messages)
+    }
+
+    /// Returns the argument of [`SETTLE`] for one action.
+    fn change(&self, token: &Token, action: &Action, claimed: bool) -> Result<Value> {
+        Ok(match action {
+            // Retries the message, unless the transaction of the handler has deleted it.
+            Action::Remove if claimed && token.needs_commit() => {
+                json!({ "delay": UNCOMMITTED.delay(token.attempt, 0).as_secs_f64(), "attempt": token.attempt + 1 })
+            }
+            Action::Remove => json!({ "remove": true }),
+            Action::Requeue => with_mark(token, json!({}))?,
+            Action::Extend => with_mark(token, json!({ "lease": self.lease.as_secs_f64() }))?,
+            // The engine changes only the attempt and the headers of a copy, so the row keeps its id and its body.
+            Action::Retry { message, delay } => json!({
+                "delay": delay.min(&LONGEST_WAIT).as_secs_f64(),
+                "attempt": message.attempt(),
+                "properties": properties(&message.with_error_header())?,
+            }),
+            Action::DeadLetter(message) => json!({
+                "delay": 0,
+                "attempt": 1,
+                "queue": self.access.dead_letters,
+                "properties": properties(message)?,
+            }),
+        })
+    }
+
+    /// Deletes the messages of plain acks. Returns `None` if the batch has other actions.
+    ///
+    /// The flag of each item is true if the handler has called `claim`. It is read once, so that all steps agree.
+    async fn try_ack(&self, batch: &[(&Token, &Action, bool)]) -> Result<Option<Vec<DeliveryState>>> {
+        if !batch.iter().all(|(_, action, claimed)| matches!(action, Action::Remove) && !claimed) {
+            return Ok(None);
+        }
+        let keys = || batch.iter().map(|(token, ..)| (token.number, token.delivery));
+        let (numbers, deliveries): (Vec<_>, Vec<_>) = BTreeSet::from_iter(keys()).into_iter().unzip();
+        let values = [(&numbers as _, Type::INT8_ARRAY), (&deliveries as _, Type::INT4_ARRAY)];
+        let statement = ACK.by(*self.row_key());
+        let rows =
+            self.watcher_handle.connection()?.query_frequent("settle", &SETTLING, statement, &values).await?;
+        let deleted: HashSet<(i64, i32)> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        // The next try finds out why a message is left.
+        Ok(Some(
+            keys()
+                .map(
+                    |key| if deleted.contains(&key) { DeliveryState::Settled } else { DeliveryState::Locked },
+                )
+                .collect(),
+        ))
+    }
+
+    /// Carries out each action whose message is not locked.
+    async fn try_settle(&self, batch: &[(&Token, &Action, bool)]) -> Result<Vec<DeliveryState>> {
+        let mut changes = HashMap::new();
+        for (token, action, claimed) in batch {
+            let change = self.change(token, action, *claimed)?;
+            match (action, changes.entry(format!("{}.{}", token.number, token.delivery))) {
+                // Another action of this batch settles the message, so its lease needs no extension.
+                (Action::Extend, Entry::Occupied(_)) => {}
+                (_, entry) => drop(entry.insert_entry(change)),
+            }
+        }
+        let changes = Value::from_iter(changes).to_string();
+        let numbers: Vec<_> = batch.iter().map(|(token, ..)| token.number).collect();
+        let values = [(&numbers as _, Type::INT8_ARRAY), (&changes as _, Type::TEXT)];
+        let (mut found, mut settled) = (HashMap::new(), HashSet::new());
+        let statement = SETTLE.by(*self.row_key());
+        for row in self.watcher_handle.connection()?.query("settle", statement, &values).await? {
+            let number: i64 = row.get("number");
+            match row.get::<_, Option<i32>>("delivery") {
+                Some(delivery) => _ = found.insert(number, delivery),
+                None => _ = settled.insert(number),
+            }
+        }
+        let state = |token: &Token| match found.get(&token.number) {
+            None => DeliveryState::Gone,
+            Some(delivery) if *delivery != token.delivery => DeliveryState::Stale,
+            Some(_) if settled.contains(&token.number) => DeliveryState::Settled,
+            Some(_) => DeliveryState::Locked,
+        };
+        Ok(batch.iter().map(|(token, ..)| state(token)).collect())
+    }
+
+    /// Carries out all actions. Waits a moment for messages that are locked.
+    async fn settle_all(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let batch: Vec<_> = batch.iter().map(|(token, action)| (token, action, token.is_claimed())).collect();
+        let mut states = match self.try_ack(&batch).await? {
+            Some(states) => states,
+            None => self.try_settle(&batch).await?,
+        };
+        for pause in LOCKED_PAUSES_MS {
+            let waits = |index: &usize| {
+                states[*index] == DeliveryState::Locked && !matches!(batch[*index].1, Action::Extend)
+            };
+            let locked: Vec<_> = (0..batch.len()).filter(waits).collect();
+            if locked.is_empty() {
+                break;
+            }
+            SystemClock.sleep(Duration::from_millis(pause)).await;
+            let again: Vec<_> = locked.iter().map(|index| batch[*index]).collect();
+            for (index, state) in locked.into_iter().zip(self.try_settle(&again).await?) {
+                states[index] = state;
+            }
+        }
+        let settled = states.into_iter().zip(batch);
+        Ok(settled.map(|(state, (token, action, claimed))| result(state, token, action, claimed)).collect())
+    }
+
+    /// Creates the default dead-letter queue again. If that fails, or the user chose the queue, only dead letters fail.
+    async fn settle_without_dead_letter_queue(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let queue = &self.access.dead_letters;
+        let mut error = missing("dead-letter", queue);
+        if !self.access.is_chosen {
+            match queues::insert(&*self.watcher_handle.connection()?, &[queue]).await {
+                Ok(()) => return self.settle_all(batch).await,
+                Err(cause) => error = error.with_source(cause),
+            }
+        }
+        let others: Vec<_> = batch.iter().filter(|item| !is_dead_letter(item)).cloned().collect();
+        let mut others = self.settle_all(&others).await?.into_iter();
+        let result = |item| if is_dead_letter(item) { Some(Err(error.clone())) } else { others.next() };
+        Ok(batch.iter().filter_map(result).collect())
+    }
+}
+
+/// Adds the mark of a delivery to a change, if it has one.
+fn with_mark(token: &Token, mut change: Value) -> Result<Value> {
+    if let Some(Mark { attempt, properties }) = token.mark()? {
+        change["attempt"] = attempt.into();
+        change["properties"] = properties.into();
+    }
+    Ok(change)
+}
+
+/// Starts behind the bookmark. If there is none, or no message follows it, starts at the head.
+async fn lease_behind(
+    bookmark: &Bookmark,
+    request: &FetchQuery<'_>,
+    head: Option<&Head>,
+) -> Result<Vec<Row>> {
+    let (marked, first) = (bookmark.get(SystemClock.now()).map(Head::at), Head::start());
+    let mut rows = Vec::new();
+    for start in marked.iter().chain([head.unwrap_or(&first)]) {
+        rows = request.by_time(Some(start)).await?;
+        if let Some(last) = rows.last().and_then(position_of) {
+            bookmark.advance(last, SystemClock.now());
+            break;
+        }
+        bookmark.clear();
+    }
+    Ok(rows)
+}
+
+/// Repeats after a deadlock or a failover, and while the server is full or a password is being replaced.
+fn is_worth_repeating(error: &Error) -> bool {
+    error.is_transient() && matches!(error.kind(), ErrorKind::Refused | ErrorKind::Unauthorized)
+}
+
+fn is_dead_letter((_, action): &(Token, Action)) -> bool {
+    matches!(action, Action::DeadLetter(_))
+}
+
+/// Converts the state of a delivery to the result of its action.
+fn result(state: DeliveryState, token: &Token, action: &Action, claimed: bool) -> Result<()> {
+    let stale = Error::new(ErrorKind::Stale, "settle");
+    match (state, action) {
+        (DeliveryState::Settled, Action::Remove) if claimed && token.needs_commit() => Err(stale.with_message(
+            "the handler called `postgres::claim`, but did not commit the ack; run `windlass.ack` in your \
+             transaction, and commit before the handler returns",
+        )),
+        // The handler has acked the message.
+        (DeliveryState::Gone, _) if claimed => Ok(()),
+        // A locked message needs no lease, because no other consumer can receive it.
+        (DeliveryState::Settled, _) | (DeliveryState::Locked, Action::Extend) => Ok(()),
+        (DeliveryState::Locked, _) => Err(stale.with_message(
+            "an open transaction has locked the message's row; if this persists, find that transaction in \
+             `pg_stat_activity` and end it",
+        )),
+        (DeliveryState::Gone | DeliveryState::Stale, _) => Err(stale),
+    }
+}
+
+impl Driver for PostgresDriver {
+    type Token = Token;
+
+    fn queue_name(&self) -> &str {
+        &self.queue
+    }
+
+    fn dead_letter_destination(&self, _: &Message) -> Destination {
+        Destination::Queue(self.access.dead_letters.clone())
+    }
+
+    fn facts(&self) -> SourceFacts {
+        SourceFacts {
+            is_worth_repeating,
+            // One statement polls for all sources.
+            poll_interval: LONGEST_WAIT,
+            needs_checks: true,
+            retry_store: RetryStore::Message,
+            keys: self.keys.get(),
+            lost_connections: self.watcher_handle.lost_connections(),
+            ..SourceFacts::new("postgresql", Capabilities::new().with_lease(Some(self.lease)))
+        }
+    }
+
+    async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
+        // An empty fetch would only delay the acks that free the keys. Each change ends the wait that follows.
+        if self.is_drained.swap(false, Relaxed) {
+            return Ok(Vec::new());
+        }
+        self.watcher_handle.begin_fetch();
+        // All errors are transient here. The source had its permissions when it opened, so they may return.
+        let messages = self.take(max, bytes).await.map_err(|error| error.with_transient(true))?;
+        // Fewer messages than requested, and far fewer bytes: so neither limit has ended this fetch.
+        if self.promotes.load(Relaxed) && (1..max).contains(&messages.len()) {
+            let size: usize = messages.iter().map(|(message, _)| message.size()).sum();
+            self.is_drained.store(size < bytes / 2, Relaxed);
+        }
+        self.head_tracker.note_fetched(messages.len());
+        self.progress.note_fetch(messages.len());
+        let empty_fetches = self.empty_fetches.load(Relaxed).saturating_add(1);
+        self.empty_fetches.store(if messages.is_empty() { empty_fetches } else { 0 }, Relaxed);
+        Ok(messages
+            .into_iter()
+            .map(|(message, token)| (message.with_metadata(token.clone()), token))
+            .collect())
+    }
+
+    async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
+        let settled = self.settle_all(batch).await;
+        if batch.iter().any(|(_, action)| matches!(action, Action::Requeue)) {
+            self.bookmark.iter().for_each(Bookmark::clear);
+        }
+        let has_dead_letters = batch.iter().any(is_dead_letter);
+        let settled = match settled {
+            Err(error) if queues::is_missing(&error) && has_dead_letters => {
+                Box::pin(self.settle_without_dead_letter_queue(batch)).await
+            }
+            settled => settled,
+        };
+        if self.promotes.load(Relaxed) {
+            self.watcher_handle.wake();
+        }
+        if let Ok(results) = &settled {
+            self.progress.note_batch(batch, results);
+        }
+        if has_dead_letters && settled.is_ok() {
+            self.trimmer.wake();
+        }
+        settled
+    }
+
+    async fn prefetch(&self, Credit { limits, .. }: Credit) -> Result<()> {
+        // In a keyed queue, a skipped message is only late, because it holds its key.
+        self.head_tracker
+            .set_skipping(!limits.ordered || self.keys.get().keeps_order() || self.bookmark.is_some());
+        Ok(())
+    }
+
+    fn note_settlement(&self, token: &Token, _: u32, settlement: &Settlement) {
+        if matches!(settlement, Settlement::Nack(Nack::DeadLetter { .. })) {
+            token.note_dead_letter();
+        }
+    }
+
+    fn note_mark(&self, token: &Token, marked: &Message) {
+        token.set_mark(marked);
+    }
+
+    async fn wait(&self) {
+        match self.head_tracker.head() {
+            None => self.watcher_handle.wait(None).await,
+            Some((head, end)) => tokio::select! {
+                () = self.watcher_handle.wait(Some(head)) => {}
+                () = SystemClock.sleep_until(end) => {}
+            },
+        }
+    }
+
+    async fn check(&self, check: Check) -> Result<Findings> {
+        let connection = match check.is_first {
+            true => self.opener.upgrade().ok_or_else(closed)?,
+            false => self.watcher_handle.connection()?,
+        };
+        let checks = Checks { connection: &connection, check, queue: &self.queue };
+        let mut findings = Findings::default();
+        let (row_key, index) = checks.check_access(&self.access, &mut findings).await?;
+        *self.row_key() = row_key;
+        self.priorities.set_index(index);
+        self.trimmer.wake();
+        if !check.is_first {
+            remove_expired_keys(&connection).await;
+        }
+        if self.promotes.load(Relaxed)
+            && let Some(cause) = keyed::recheck(&connection, check.operation, &self.queue).await?
+        {
+            findings.block("conversion", cause);
+        }
+        if self.head_tracker.note_dead_rows(checks.check_dead_rows(&mut findings).await?) {
+            self.watcher_handle.wake();
+        }
+        checks.check_locks(&self.empty_fetches, &mut findings).await?;
+        Ok(findings)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.progress.close();
+        self.trimmer.close().await;
+        self.watcher_handle.close().await;
+        Ok(())
+    }
+}
+
+/// The arguments of the statements that lease messages. [`run`](Self::run) gives their order.
+struct FetchQuery<'a> {
+    connection: &'a Connection,
+    queue: &'a str,
+    max: usize,
+    bytes: usize,
+    lease: Duration,
+    is_owner: bool,
+    row_key: RowKey,
+    index: Index,
+}
+
+impl FetchQuery<'_> {
     /// Leases nothing if the queue has priorities and their index, and returns `has_priorities` instead.
-    pub(super) async fn by_time(&self, head: Option<&Head>) -> Result<Vec<Row>> {
+    async fn by_time(&self, head: Option<&Head>) -> Result<Vec<Row>> {
         self.run(if head.is_some() { &BY_TIME_AFTER_HEAD } else { &BY_TIME }, head, None).await
     }
 
-    pub(super) async fn by_priority(&self, head: Option<&Head>) -> Result<Vec<Row>> {
+    async fn by_priority(&self, head: Option<&Head>) -> Result<Vec<Row>> {
         let start = Head::start();
         let levels = head.and_then(|head| head.levels.as_ref());
         let (statement, levels) = match (self.index, levels) {
@@ -671,23 +720,13 @@ impl Request<'_> {
     }
 }
 
-
-
-
-// JOINED: Lets a source of dead letters continue behind its last fetch.
-// JOINED:
-// JOINED: Until the next vacuum, the index keeps an entry for each deleted message. A fetch from the start of the queue passes all of
-// JOINED: them, so a long redrive would get slower with each one. Other sources have no bookmark, because it can change the order.
-
-/// The time after which a fetch starts at the beginning again, for messages that others have returned.
-const BOOKMARK_LIFETIME: Duration = Duration::from_secs(1);
-
-/// The `due_at` of a row as text, and its number.
-pub(super) type Position = (String, i64);
-
-/// A position, and the end of its lifetime.
+/// Lets a source of dead letters continue behind its last fetch. Has that position, and the end of its lifetime.
+///
+/// Until the next vacuum, the index keeps an entry for each deleted message. A fetch from the start of the queue passes
+/// all of them, so a long redrive would get slower with each one. Other sources have no bookmark, because it can change
+/// the order.
 #[derive(Default)]
-pub(super) struct Bookmark(Mutex<Option<(Position, Instant)>>);
+struct Bookmark(Mutex<Option<(Position, Instant)>>);
 
 impl Bookmark {
     fn lock(&self) -> MutexGuard<'_, Option<(Position, Instant)>> {
@@ -695,31 +734,57 @@ impl Bookmark {
     }
 
     /// Returns `None` if the next fetch must start at the beginning.
-    pub(super) fn get(&self, now: Instant) -> Option<Position> {
+    fn get(&self, now: Instant) -> Option<Position> {
         let mut mark = self.lock();
         mark.take_if(|(_, end)| *end <= now);
         mark.as_ref().map(|(position, _)| position.clone())
     }
 
-    pub(super) fn advance(&self, position: Position, now: Instant) {
+    fn advance(&self, position: Position, now: Instant) {
         let mut mark = self.lock();
         *mark = Some((position, mark.as_ref().map_or(after(now, BOOKMARK_LIFETIME), |(_, end)| *end)));
     }
 
-    pub(super) fn clear(&self) {
+    fn clear(&self) {
         *self.lock() = None;
     }
 }
 
-/// Returns the position before all rows.
-pub(super) fn start() -> Position {
-    ("-infinity".to_owned(), i64::MIN)
+/// What one source knows about the priorities in its queue.
+#[derive(Default)]
+struct Priorities {
+    /// Found by the last check.
+    index: Mutex<Index>,
+    /// False while the queue has none, so that fetches use the statement that is quicker to plan.
+    are_in_use: AtomicBool,
 }
 
-/// Reads the columns `position` and `number`. As JSON, a time is exact with any `DateStyle`.
-pub(super) fn position_of(row: &Row) -> Option<Position> {
-    row.get::<_, Option<_>>("position").zip(row.get("number"))
+impl Priorities {
+    fn index(&self) -> Index {
+        *self.index.lock()
+    }
+
+    fn set_index(&self, index: Index) {
+        *self.index.lock() = index;
+    }
+
+    fn are_in_use(&self) -> bool {
+        self.are_in_use.load(Relaxed)
+    }
+
+    /// Follows the column `has_priorities` of a fetch, and returns it. An empty queue changes nothing, because its next
+    /// message is likely to resemble the last one.
+    fn note_fetch(&self, rows: &[Row]) -> bool {
+        let Some(row) = rows.first() else { return false };
+        let has_priorities = row.get("has_priorities");
+        if has_priorities || row.get::<_, Option<i64>>("number").is_some() {
+            self.are_in_use.store(has_priorities, Relaxed);
+        }
+        has_priorities
+    }
 }
 
-
-
+/// Sorts fetched messages, which the server returns in the order of their times.
+fn sort_by_priority(messages: &mut [(Message, Token)]) {
+    messages.sort_by_cached_key(|(message, _)| Reverse(message.priority_in_queue()));
+}

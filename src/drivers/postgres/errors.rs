@@ -18,7 +18,7 @@ const LAGGING_SEQUENCE: &str = "the sequence for message numbers is behind the t
                                 max(number)) FROM windlass.messages`";
 
 /// The errors of PgBouncer, by a part of their text, because they have the same code. All others are lost connections.
-const OF_POOLER: [(&[&str], ErrorKind, &str); 8] = [
+const POOLER_ERRORS: [(&[&str], ErrorKind, &str); 8] = [
     (&["password authentication failed", "SASL authentication failed"], ErrorKind::Unauthorized, PASSWORD),
     (
         &["authentication", "no such user", "login rejected", "role \"", "pg_hba.conf", "empty password"],
@@ -98,9 +98,10 @@ fn grants(operation: &str) -> &'static str {
     }
 }
 
-fn of_pooler(refusal: &DbError) -> Option<(ErrorKind, &'static str)> {
-    let known =
-        OF_POOLER.into_iter().find(|(parts, ..)| parts.iter().any(|part| refusal.message().contains(part)));
+fn pooler_error(refusal: &DbError) -> Option<(ErrorKind, &'static str)> {
+    let known = POOLER_ERRORS
+        .into_iter()
+        .find(|(parts, ..)| parts.iter().any(|part| refusal.message().contains(part)));
     known.filter(|_| *refusal.code() == SqlState::PROTOCOL_VIOLATION).map(|(_, kind, text)| (kind, text))
 }
 
@@ -188,16 +189,16 @@ fn explain_login(refusal: &DbError) -> Option<&'static str> {
         "53300" => {
             "the server has too many connections; raise `max_connections`, or the `CONNECTION LIMIT` of the user or the database"
         }
-        _ => of_pooler(refusal)?.1,
+        _ => pooler_error(refusal)?.1,
     })
 }
 
 /// Maps the error of a connect.
 pub(super) fn classify_login(error: tokio_postgres::Error, user: &str) -> Error {
-    let Some(refusal) = error.as_db_error() else { return of_client(error) };
-    let of_pooler = of_pooler(refusal).map(|(kind, _)| (kind, kind.is_transient()));
-    let (kind, transient) = of_pooler.unwrap_or_else(|| kind_of(refusal.code()));
-    let mut text = explain_login(refusal).map_or_else(|| without(user, refusal.message()), Into::into);
+    let Some(refusal) = error.as_db_error() else { return classify_client_error(error) };
+    let pooler_error = pooler_error(refusal).map(|(kind, _)| (kind, kind.is_transient()));
+    let (kind, transient) = pooler_error.unwrap_or_else(|| kind_of(refusal.code()));
+    let mut text = explain_login(refusal).map_or_else(|| redact_user(user, refusal.message()), Into::into);
     if *refusal.code() == SqlState::INSUFFICIENT_PRIVILEGE {
         text += "; the user needs `GRANT CONNECT` on the database, and permission to set anything in the \
                  `options` parameter";
@@ -206,7 +207,7 @@ pub(super) fn classify_login(error: tokio_postgres::Error, user: &str) -> Error 
 }
 
 /// Maps the error of a connect that the client has ended. The client has only texts for its reasons.
-fn of_client(error: tokio_postgres::Error) -> Error {
+fn classify_client_error(error: tokio_postgres::Error) -> Error {
     if is_disconnect(&error) {
         return tls::explain(&error).unwrap_or_else(|| classify("connect", error));
     }
@@ -236,7 +237,7 @@ fn of_client(error: tokio_postgres::Error) -> Error {
 }
 
 /// Replaces the user in a text, if it is quoted or a word by itself.
-fn without(user: &str, text: &str) -> String {
+fn redact_user(user: &str, text: &str) -> String {
     let text = text.replace(&format!("\"{user}\""), "<user>");
     let is_user = |word: &str| word.trim_matches(|c: char| c != '_' && !c.is_alphanumeric()) == user;
     text.split(' ').map(|word| if is_user(word) { "<user>" } else { word }).collect::<Vec<_>>().join(" ")
@@ -244,5 +245,5 @@ fn without(user: &str, text: &str) -> String {
 
 #[test]
 fn an_unknown_text_loses_the_user() {
-    assert_eq!(without("a", r#"role "a" and 'a' and a"#), "role <user> and <user> and <user>");
+    assert_eq!(redact_user("a", r#"role "a" and 'a' and a"#), "role <user> and <user> and <user>");
 }

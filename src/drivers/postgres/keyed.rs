@@ -1,23 +1,24 @@
-//! Creates, converts and counts keyed queues, and gives their messages their turns. `schema/keyed.sql` has the design.
+//! Creates, converts and counts keyed queues, and promotes their messages. `schema/keyed.sql` has the design.
+//!
+//! A message with a key is *parked* until its key has a free slot (its `turn`): its `due_at` is [`PARKING`] too late,
+//! so no fetch sees it. Each change to a key leaves a row in `windlass.notes`. `windlass.promote` reads these notes,
+//! and unparks the next messages of their keys.
 
 use std::time::Duration;
 
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::connection::{Connection, LIMIT};
-use super::watcher::FETCHING;
-use super::queues::{self, live_queues, name_missing};
+use super::connection::Connection;
+use super::queues::{self, as_missing_queue, live_queues};
 use super::schema;
-use super::session::Profile;
+use super::session::{FETCHING, Profile, TIMEOUT};
 use crate::broker::backend::{KeyCounts, RetryingKey};
 use crate::clock::{Clock, SystemClock};
 use crate::codec::queue::{dead_letter_queue, missing};
 use crate::error::{Error, ErrorKind, Result};
 
-
-
-/// The time by which the `due_at` of a parked message is late.
+/// The time by which the `due_at` of a parked message is late: 5,000 years. The SQL functions have the same value.
 pub(super) const PARKING: Duration = Duration::from_secs(43_800_000 * 3_600);
 
 /// The pause while a conversion waits for a locked row, and the number of pauses after which it gives up.
@@ -59,7 +60,7 @@ impl Settings {
         let rows = connection
             .query(operation, SETTINGS, &[(&queue, Type::TEXT)])
             .await
-            .map_err(name_missing(queue))?;
+            .map_err(as_missing_queue(queue))?;
         rows.first().map(Self::of).ok_or_else(|| missing(operation, queue))
     }
 
@@ -73,9 +74,11 @@ impl Settings {
 pub(super) struct Promotion {
     /// True if another call has work to do at once.
     pub(super) has_more: bool,
+    /// True if messages wait for their key.
     pub(super) has_waiting: bool,
 }
 
+/// Unparks the messages whose keys have a free slot. `rechecks` also repairs keys that have lost their notes.
 pub(super) async fn promote(
     connection: &Connection,
     operation: &'static str,
@@ -90,6 +93,7 @@ pub(super) async fn promote(
         .unwrap_or_default())
 }
 
+/// Creates a keyed queue and its dead-letter queue. Returns the limit that the queue has, which differs if it existed.
 /// If both queues exist, the permission to read them is enough.
 pub(super) async fn create(connection: &Connection, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
     const OPERATION: &str = "create keyed queue";
@@ -107,14 +111,15 @@ pub(super) async fn create(connection: &Connection, queue: &str, max_per_key: u3
     Ok(found.max_per_key)
 }
 
+/// Sets the limit for each key, and then promotes until the backlog is converted. Consumers help with that.
 pub(super) async fn convert(connection: &Connection, queue: &str, max_per_key: Option<u32>) -> Result<()> {
     const OPERATION: &str = "convert queue";
     if Settings::read(connection, OPERATION, queue).await?.max_per_key != max_per_key {
         schema::prepare_for_keys(connection, OPERATION).await?;
         let limit = max_per_key.map(u32::cast_signed);
         let values = [(&queue as _, Type::TEXT), (&limit as _, Type::INT4)];
-        // The short time limit ends the wait before it would hold up other publishers.
-        let begun = connection.query_with(OPERATION, &Profile::new(LIMIT), CONVERT, &values).await;
+        // The short timeout ends the wait before it would hold up other publishers.
+        let begun = connection.query_with(OPERATION, &Profile::new(TIMEOUT), CONVERT, &values).await;
         begun.map_err(|error| match error.kind() {
             ErrorKind::Timeout => error.with_message(format!(
                 "the conversion was blocked by open transactions that may have published to queue {queue:?}; \

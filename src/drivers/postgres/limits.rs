@@ -1,6 +1,7 @@
-//! Stores shared rate limits, each in up to four rows.
+//! Stores shared rate limits, each in up to four rows of `windlass.limits`, which [`Schedule::rows`] names.
 //!
-//! The statements use no function of the schema, so pauses and bursts need no further grant.
+//! Each row keeps its value in the column `last_slot`. Times are microseconds since the Unix epoch, on the clock of the
+//! server. The statements use no function of the schema, so pauses and bursts need no further grant.
 
 use std::sync::Arc;
 
@@ -9,13 +10,11 @@ use futures::future::try_join;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::connection::{Connection, LIMIT};
+use super::connection::Connection;
 use super::schema;
-use super::session::{Server, Profile, Session};
+use super::session::{Profile, Server, Session, TIMEOUT};
 use crate::broker::backend::{Grant, Pause, Reservation, Schedule};
 use crate::error::{Error, ErrorKind, Result};
-
-
 
 const OPERATION: &str = Reservation::OPERATION;
 
@@ -47,11 +46,12 @@ pub(super) struct Limits {
 impl Limits {
     pub(super) fn new(server: &Arc<Server>) -> Self {
         Self {
-            connection: Connection::new(server, "limit", Profile::new(LIMIT)),
-            reserving: Profile::new(LIMIT).without_disk(),
+            connection: Connection::new(server, "limit", Profile::new(TIMEOUT)),
+            reserving: Profile::new(TIMEOUT).without_flush(),
         }
     }
 
+    /// Reserves calls. A request for no calls opens the limit, so only that one creates a missing schema.
     pub(super) async fn reserve(&self, name: &str, request: Reservation) -> Result<Grant> {
         match self.reserve_in_table(name, request).await {
             Err(error) if request.calls == 0 && error.kind() == ErrorKind::NotFound => {

@@ -16,23 +16,26 @@ use crate::source::json;
 /// Identifies one delivery of a row.
 #[derive(Clone)]
 pub(super) struct Token {
+    /// The primary key of the row.
     pub(super) number: i64,
+    /// The column `delivery` at the fetch. If the row has another value, this delivery is stale.
     pub(super) delivery: i32,
     pub(super) attempt: u32,
-    notes: Arc<Notes>,
+    state: Arc<TokenState>,
 }
 
 /// The state that the clones of a token share.
 #[derive(Default)]
-struct Notes {
+struct TokenState {
     /// True if the handler may ack the message in its own transaction. An ack of the driver must then never delete it.
     claimed: AtomicBool,
     /// True after the nack for a dead letter. Removing the message then discards it, and is no ack.
-    is_given_up: AtomicBool,
+    is_dead_lettered: AtomicBool,
     mark: Mutex<Option<Result<Mark>>>,
 }
 
-/// The columns that a requeue or a renewal changes.
+/// The attempt and the headers of a retry that waits in this process. The next requeue or lease renewal writes them to
+/// the row, so that they survive a crash.
 #[derive(Clone)]
 pub(super) struct Mark {
     pub(super) attempt: u32,
@@ -42,29 +45,29 @@ pub(super) struct Mark {
 impl Token {
     pub(super) fn set_mark(&self, marked: &Message) {
         let (attempt, properties) = (marked.attempt(), properties(&marked.with_error_header()));
-        *self.notes.mark.lock() = Some(properties.map(|properties| Mark { attempt, properties }));
+        *self.state.mark.lock() = Some(properties.map(|properties| Mark { attempt, properties }));
     }
 
     pub(super) fn mark(&self) -> Result<Option<Mark>> {
-        self.notes.mark.lock().clone().transpose()
+        self.state.mark.lock().clone().transpose()
     }
 
     pub(super) fn is_claimed(&self) -> bool {
-        self.notes.claimed.load(Ordering::Relaxed)
+        self.state.claimed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn give_up(&self) {
-        self.notes.is_given_up.store(true, Ordering::Relaxed);
+    pub(super) fn note_dead_letter(&self) {
+        self.state.is_dead_lettered.store(true, Ordering::Relaxed);
     }
 
     /// Returns true if only the transaction of the handler may remove the message.
     pub(super) fn needs_commit(&self) -> bool {
-        self.is_claimed() && !self.notes.is_given_up.load(Ordering::Relaxed)
+        self.is_claimed() && !self.state.is_dead_lettered.load(Ordering::Relaxed)
     }
 
     /// Returns the argument for `windlass.ack`.
     pub(super) fn claim(&self) -> String {
-        self.notes.claimed.store(true, Ordering::Relaxed);
+        self.state.claimed.store(true, Ordering::Relaxed);
         format!("{}.{}", self.number, self.delivery)
     }
 }
@@ -84,7 +87,7 @@ pub(super) fn read(operation: &'static str, rows: &[Row], queue: &str) -> Result
             .with_ready_at_millis(millis(row.try_get("ready_at")?));
         let message = json::received(message, row.try_get("properties")?, queue);
         let (delivery, attempt) = (row.try_get("delivery")?, message.attempt());
-        Ok(Some((message, Token { number, delivery, attempt, notes: Arc::default() })))
+        Ok(Some((message, Token { number, delivery, attempt, state: Arc::default() })))
     };
     let messages = rows.iter().filter_map(|row| read(row).transpose());
     messages.collect::<Result<_, _>>().map_err(|error| classify(operation, error))

@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use tokio_postgres::types::Type;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::connection::{CLOSE_LIMIT, LIMIT};
-use super::session::{Profile, Session};
+use super::connection::CLOSE_TIMEOUT;
+use super::session::{Profile, Session, TIMEOUT};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Chain, Error, ErrorKind, Escaped};
 
@@ -70,7 +70,7 @@ impl Notifier {
         self.shared.changed.notify_one();
         let task = self.task.lock().take();
         if let Some(task) = task {
-            within(&SystemClock, CLOSE_LIMIT, task).await;
+            within(&SystemClock, CLOSE_TIMEOUT, task).await;
         }
         self.shared.lock().due = None;
     }
@@ -97,10 +97,10 @@ impl Shared {
 
     /// After a failure, consumers find the messages at their next poll.
     async fn send(&self, session: Arc<Session>, queues: BTreeSet<String>) {
-        let (queues, profile) = (Vec::from_iter(queues), Profile::bare(LIMIT));
+        let (queues, profile) = (Vec::from_iter(queues), Profile::bare(TIMEOUT));
         let values = [(&queues as _, Type::TEXT_ARRAY)];
         let sent = session.run_frequent("notify", &profile, NOTIFY, &values);
-        let sent = within(&SystemClock, profile.limit, Box::pin(sent)).await;
+        let sent = within(&SystemClock, profile.timeout, Box::pin(sent)).await;
         let Err(error) = sent.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "notify"))) else {
             return;
         };

@@ -1,4 +1,8 @@
 //! Reads the settings of a connection as libpq does, and refuses those that cannot be kept.
+//!
+//! `parameters` collects the values from the URL, the service file and the environment. This file turns them into the
+//! list of hosts and the [`Config`] of tokio-postgres, and `security` into the TLS settings. `files` parses the files
+//! of libpq.
 
 mod files;
 mod parameters;
@@ -6,22 +10,22 @@ mod security;
 #[cfg(test)]
 mod tests;
 
-use std::path::{PathBuf, Path};
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio_postgres::Config;
-use tokio_postgres::config::{ChannelBinding, self, LoadBalanceHosts, SslMode, SslNegotiation, TargetSessionAttrs};
+use tokio_postgres::config::{
+    self, ChannelBinding, LoadBalanceHosts, SslMode, SslNegotiation, TargetSessionAttrs,
+};
 
 use self::parameters::{Parameters, Variables};
 use self::security::Security;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
 use crate::error::Result;
-use crate::network::connection::Credentials;
-use crate::network::url::{Address, invalid, self, Url};
 use crate::network::KEEPALIVE;
-
-
+use crate::network::connection::Credentials;
+use crate::network::url::{self, Address, Url, invalid};
 
 /// The parameters for features that tokio-postgres lacks, each with its harmless values and its fix.
 const UNSUPPORTED: [(&str, &[&str], &str); 7] = [
@@ -46,6 +50,32 @@ const UNSUPPORTED: [(&str, &[&str], &str); 7] = [
 
 /// The default number of connections that the sources of a broker share.
 const SOURCE_CONNECTIONS: usize = 4;
+
+const PORT: u16 = 5432;
+
+/// The folders of the default socket. libpq has one of them, depending on its build.
+const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+
+pub(super) const APPLICATION_NAME: &str = "windlass";
+
+const BINDINGS: [(&str, ChannelBinding); 3] = [
+    ("disable", ChannelBinding::Disable),
+    ("prefer", ChannelBinding::Prefer),
+    ("require", ChannelBinding::Require),
+];
+
+const NEGOTIATIONS: [(&str, SslNegotiation); 2] =
+    [("postgres", SslNegotiation::Postgres), ("direct", SslNegotiation::Direct)];
+
+/// A queue needs writes, so each value that allows a primary selects one.
+const TARGETS: [(&str, TargetSessionAttrs); 6] = [
+    ("any", TargetSessionAttrs::ReadWrite),
+    ("read-write", TargetSessionAttrs::ReadWrite),
+    ("primary", TargetSessionAttrs::ReadWrite),
+    ("prefer-standby", TargetSessionAttrs::ReadWrite),
+    ("read-only", TargetSessionAttrs::ReadOnly),
+    ("standby", TargetSessionAttrs::ReadOnly),
+];
 
 /// The settings of all connections of a broker.
 pub(super) struct Options {
@@ -155,13 +185,6 @@ impl Options {
     }
 }
 
-// JOINED: Builds the list of hosts from `host`, `hostaddr` and `port`.
-
-const PORT: u16 = 5432;
-
-/// The folders of the default socket. libpq has one of them, depending on its build.
-const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
-
 struct Host {
     address: Address,
     /// The name in the certificate and in the password file.
@@ -169,13 +192,13 @@ struct Host {
 }
 
 /// Returns true for the folder of a Unix socket, and for an abstract socket.
-pub(crate) fn is_socket(host: &str) -> bool {
+pub(super) fn is_socket(host: &str) -> bool {
     host.starts_with(['/', '@'])
 }
 
 /// Returns the folder of a socket in the form of the system.
 #[cfg(unix)]
-pub(crate) fn socket_folder(host: &str) -> Option<String> {
+pub(super) fn socket_folder(host: &str) -> Option<String> {
     is_socket(host)
         .then(|| host.strip_prefix('@').map_or_else(|| host.to_owned(), |name| format!("\0{name}")))
 }
@@ -194,7 +217,8 @@ fn read_hosts(parameters: &Parameters) -> Result<Vec<Host>> {
     }
     let items =
         |index| [&names, &ips, &ports].map(|list| *list.get::<usize>(index).or(list.first()).unwrap_or(&""));
-    let mut hosts = (0..count).map(|index| parse_host(parameters, items(index))).collect::<Result<Vec<_>>>()?;
+    let mut hosts =
+        (0..count).map(|index| parse_host(parameters, items(index))).collect::<Result<Vec<_>>>()?;
     if is_random(parameters)? {
         fastrand::shuffle(&mut hosts);
     }
@@ -229,34 +253,8 @@ fn default_host(port: u16) -> &'static str {
     SOCKET_FOLDERS.into_iter().find(has_socket).unwrap_or("localhost")
 }
 
-
-
-
-// JOINED: Converts between the parameters and the configuration of tokio-postgres.
-
-pub(crate) const APPLICATION_NAME: &str = "windlass";
-
-const BINDINGS: [(&str, ChannelBinding); 3] = [
-    ("disable", ChannelBinding::Disable),
-    ("prefer", ChannelBinding::Prefer),
-    ("require", ChannelBinding::Require),
-];
-
-const NEGOTIATIONS: [(&str, SslNegotiation); 2] =
-    [("postgres", SslNegotiation::Postgres), ("direct", SslNegotiation::Direct)];
-
-/// A queue needs writes, so each value that allows a primary selects one.
-const TARGETS: [(&str, TargetSessionAttrs); 6] = [
-    ("any", TargetSessionAttrs::ReadWrite),
-    ("read-write", TargetSessionAttrs::ReadWrite),
-    ("primary", TargetSessionAttrs::ReadWrite),
-    ("prefer-standby", TargetSessionAttrs::ReadWrite),
-    ("read-only", TargetSessionAttrs::ReadOnly),
-    ("standby", TargetSessionAttrs::ReadOnly),
-];
-
 /// Returns the parts of a configuration that [`configure`] leaves out.
-pub(crate) fn url_of(config: &Config) -> Url {
+pub(super) fn url_of(config: &Config) -> Url {
     let name = |host: &config::Host| match host {
         config::Host::Tcp(name) => name.clone(),
         #[cfg(unix)]
@@ -338,6 +336,3 @@ fn configure_socket(base: &Config, parameters: &Parameters) -> Result<Config> {
     }
     Ok(config)
 }
-
-
-

@@ -1,27 +1,19 @@
-//! Delivers messages by priority, and refuses a priority that the schema would ignore.
+//! The SQL fragments with which fetches and listings order messages by priority.
 //!
-//! A priority is only a header. The index `messages_priority` reads it from the properties, so it follows each change by any
-//! version of windlass, and other messages have no entry there. A fetch takes the due messages of each priority that
-//! occurs, from the highest one down, and then those in `messages_due`. That index has all messages, so whatever the
-//! first part misses is only late.
+//! A priority is only a header. The index `messages_priority` reads it from the properties, so it follows each change
+//! by any version of windlass, and other messages have no entry there. A fetch takes the due messages of each priority
+//! that occurs, from the highest one down, and then those in `messages_due`. That index has all messages, so whatever
+//! the first part misses is only late.
 //!
-//! The sources and the listings of a dead-letter queue ignore priorities, because the tools rely on the order of arrival.
+//! The sources and the listings of a dead-letter queue ignore priorities, because the tools rely on the order of
+//! arrival.
 
-use std::cmp::Reverse;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
-
-use parking_lot::Mutex;
 use tokio_postgres::Row;
 
 use super::connection::Connection;
-use super::message::Token;
-use super::schema;
 use crate::error::Result;
-use crate::message::Message;
-use crate::source::DeadLetter;
 
-/// The priority by which a row sorts: 1 to 255, or `NULL`. Follows [`Message::priority_in_queue`].
+/// The priority by which a row sorts: 1 to 255, or `NULL`. Follows [`Message::priority_in_queue`](crate::Message::priority_in_queue).
 ///
 /// `migrations/6_priorities.sql` has the same text, because a statement uses the index only if it has its expression. It calls
 /// no function of ours, for which each user would need a grant. The operators for JSON would fail at a `\u0000` in any header.
@@ -114,76 +106,5 @@ impl Index {
     pub(super) async fn read(connection: &Connection, operation: &'static str) -> Result<Self> {
         let rows = connection.query(operation, concat!("SELECT ", index_columns!()), &[]).await?;
         Ok(rows.first().map(Self::of).unwrap_or_default())
-    }
-}
-
-/// What one source knows about the priorities in its queue.
-#[derive(Default)]
-pub(super) struct Priorities {
-    /// Found by the last look.
-    index: Mutex<Index>,
-    /// False while the queue has none, so that fetches use the statement that is quicker to plan.
-    are_in_use: AtomicBool,
-}
-
-impl Priorities {
-    pub(super) fn index(&self) -> Index {
-        *self.index.lock()
-    }
-
-    pub(super) fn set_index(&self, index: Index) {
-        *self.index.lock() = index;
-    }
-
-    pub(super) fn are_in_use(&self) -> bool {
-        self.are_in_use.load(Relaxed)
-    }
-
-    /// Follows the column `has_priorities` of a fetch, and returns it. An empty queue changes nothing, because its next
-    /// message is likely to resemble the last one.
-    pub(super) fn note_fetch(&self, rows: &[Row]) -> bool {
-        let Some(row) = rows.first() else { return false };
-        let has_priorities = row.get("has_priorities");
-        if has_priorities || row.get::<_, Option<i64>>("number").is_some() {
-            self.are_in_use.store(has_priorities, Relaxed);
-        }
-        has_priorities
-    }
-}
-
-/// Sorts fetched messages, which the server returns in the order of their times.
-pub(super) fn sort(messages: &mut [(Message, Token)]) {
-    messages.sort_by_cached_key(|(message, _)| Reverse(message.priority_in_queue()));
-}
-
-/// Refuses priorities while the schema lacks their index. `windlass.publish` does the same.
-pub(super) struct Admission {
-    lacks_index: AtomicBool,
-}
-
-impl Admission {
-    pub(super) fn new(lacks_index: bool) -> Self {
-        Self { lacks_index: lacks_index.into() }
-    }
-
-    /// Asks the server again before it refuses, so that a migration needs no restart. Never refuses a copy or
-    /// a dead letter, whose priority nobody could remove.
-    pub(super) async fn check(
-        &self,
-        connection: &Connection,
-        operation: &'static str,
-        message: &Message,
-    ) -> Result<()> {
-        if !self.lacks_index.load(Relaxed) || message.priority_in_queue() == 0 {
-            return Ok(());
-        }
-        if message.is_copy() || DeadLetter::of(message).is_some() {
-            return Ok(());
-        }
-        if Box::pin(Index::read(connection, operation)).await? == Index::Missing {
-            return Err(schema::lacks_index(operation, "priorities"));
-        }
-        self.lacks_index.store(false, Relaxed);
-        Ok(())
     }
 }

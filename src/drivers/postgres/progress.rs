@@ -1,4 +1,6 @@
-//! Writes and reads the settlements of a queue.
+//! Writes and reads the counters of settled messages, from which the tools learn if a queue makes progress.
+//!
+//! The counters are optional: without the functions or the grant for them, nothing is counted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -7,12 +9,10 @@ use std::time::Duration;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
-use super::watcher::{Member, closed};
+use super::watcher::{WatcherHandle, closed};
 use crate::broker::backend::{Retries, Totals};
 use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
-
-
 
 const OPERATION: &str = "count settlements";
 
@@ -24,18 +24,21 @@ const ADD: &str =
     "SELECT set_config('synchronous_commit', 'off', true), windlass.add_progress($1, $2, $3, $4)";
 const READ: &str = "SELECT * FROM windlass.progress_of($1)";
 
+/// The destination of one source's counts.
 struct Target {
-    member: Weak<Member>,
+    watcher_handle: Weak<WatcherHandle>,
     queue: String,
+    /// True if the last write has succeeded, so that the next one need not ask for the grant.
     has_function: AtomicBool,
 }
 
 impl Target {
+    /// Returns false if the user may not call the function.
     async fn add(
         self: Arc<Self>,
         Settlements { settled, retried, dead_lettered }: Settlements,
     ) -> Result<bool> {
-        let connection = self.member.upgrade().ok_or_else(closed)?.connection()?;
+        let connection = self.watcher_handle.upgrade().ok_or_else(closed)?.connection()?;
         if !self.has_function.swap(false, Ordering::Relaxed)
             && !may_call(&connection, "windlass.add_progress").await?
         {
@@ -53,9 +56,9 @@ impl Target {
     }
 }
 
-pub(super) fn writer(member: &Arc<Member>, queue: &str) -> ProgressWriter {
+pub(super) fn writer(watcher_handle: &Arc<WatcherHandle>, queue: &str) -> ProgressWriter {
     let target = Arc::new(Target {
-        member: Arc::downgrade(member),
+        watcher_handle: Arc::downgrade(watcher_handle),
         queue: queue.to_owned(),
         has_function: false.into(),
     });

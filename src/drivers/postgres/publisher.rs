@@ -1,30 +1,35 @@
-//! Inserts messages in batches, for queues and for topics.
+//! Inserts messages in batches: for queues ([`Publisher`]), for topics ([`Broadcaster`]), and with deduplication keys
+//! ([`OncePublisher`]).
+//!
+//! A shared [`Batcher`] collects concurrent publishes, and each batch is one statement in one transaction. After the
+//! commit, the sources of this broker are woken directly, and those of other processes through the [`Notifier`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use futures::future::join;
 use tokio_postgres::types::Type;
 
-use super::connection::{Connection, LIMIT};
+use super::connection::Connection;
+use super::errors::{LOCKED_KEY, classify};
 use super::message::properties;
 use super::notifier::Notifier;
+use super::priorities::Index;
 use super::queues::is_missing;
-use super::session::{Profile, Session, Server};
+use super::schema;
+use super::session::{Profile, Server, Session, TIMEOUT};
 use super::waiters::Waiters;
-use crate::clock::{LONGEST_WAIT, Clock, SystemClock, after};
-use crate::drivers::shared::publishing::batcher::{Item, Limits, Outlet, Batcher};
-use crate::drivers::shared::publishing::size::check_size;
-use crate::error::{Error, ErrorKind, Result, Chain, Escaped};
-use crate::message::Message;
-use super::errors::{LOCKED_KEY, classify};
 use crate::broker::backend::PublishOnce;
 use crate::broker::{Once, Published};
 use crate::clock::backoff::Backoff;
-
-
+use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::drivers::shared::publishing::batcher::{Batcher, Item, Limits, Outlet};
+use crate::drivers::shared::publishing::size::check_size;
+use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
+use crate::message::Message;
+use crate::source::DeadLetter;
 
 /// Faster than `windlass.publish`, whose body the server reads again for each call.
 const INSERT: &str = "
@@ -48,12 +53,29 @@ SELECT queue FROM subscribers";
 /// The server closes the connection at a larger request, and has no setting for that.
 const MAX_BYTES: usize = 1 << 30;
 
+const PUBLISH_ONCE: &str = "publish once";
+
+/// Returns true for each message that is new, in their order.
+const INSERT_ONCE: &str = "
+SELECT windlass.publish_once(queue, key, window_seconds, body, id, properties, delay_seconds)
+FROM unnest($1, $2, $3, $4, $5, $6, $7) AS message (queue, key, window_seconds, body, id, properties, delay_seconds)";
+
+/// The pauses while another transaction has the key.
+const LOCKED_KEY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
+
+/// The number of calls after which a publisher deletes the expired keys.
+const CALLS_PER_SWEEP: u32 = 256;
+
+/// The time after which a sweep leaves the remaining keys to the next one.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A message for a queue, or for a topic.
 pub(super) struct NewRow {
-    pub(super) queue: String,
-    pub(super) message: Message,
-    pub(super) properties: Option<String>,
-    pub(super) delay: Duration,
+    queue: String,
+    message: Message,
+    properties: Option<String>,
+    delay: Duration,
 }
 
 impl NewRow {
@@ -172,8 +194,8 @@ impl Outlet for Broadcaster {
     }
 }
 
-/// Returns an error if a commit that has succeeded may lack its standbys.
-pub(super) fn confirm(operation: &'static str, session: &Session) -> Result<()> {
+/// Returns an error if a commit that has succeeded may not have reached the synchronous standbys.
+fn confirm(operation: &'static str, session: &Session) -> Result<()> {
     if session.is_cancelled() {
         let text = "the message is stored on the primary, but may not have reached the synchronous standby, \
                     so a failover could lose it; publishing it again may create a duplicate";
@@ -182,33 +204,49 @@ pub(super) fn confirm(operation: &'static str, session: &Session) -> Result<()> 
     Ok(())
 }
 
-// JOINED: Publishes messages with their deduplication keys, in batches.
-// JOINED:
-// JOINED: A batch keeps its keys locked until its commit, so it never waits for a lock: two could deadlock. It fails instead, and is
-// JOINED: split until only the message with the locked key is left. Publishers and sources delete expired keys in separate transactions.
-
-const PUBLISH_ONCE: &str = "publish once";
-
-/// Returns true for each message that is new, in their order.
-const INSERT_ONCE: &str = "
-SELECT windlass.publish_once(queue, key, window_seconds, body, id, properties, delay_seconds)
-FROM unnest($1, $2, $3, $4, $5, $6, $7) AS message (queue, key, window_seconds, body, id, properties, delay_seconds)";
-
-/// The pauses while another transaction has the key.
-const LOCKED_KEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5)).with_max(Duration::from_millis(500));
-
-/// The number of calls after which a publisher deletes the expired keys.
-const CALLS_PER_SWEEP: u32 = 256;
-
-/// The time after which a sweep leaves the remaining keys to the next one.
-const SWEEP_LIMIT: Duration = Duration::from_secs(1);
-
+/// Publishes messages with their deduplication keys.
+///
+/// A batch keeps its keys locked until its commit, so it never waits for a lock: two could deadlock. It fails instead,
+/// and is split until only the message with the locked key is left. Publishers and sources delete expired keys in
+/// separate transactions.
 pub(super) struct OncePublisher {
     /// Not that of `publish`, which must not wait behind these slower batches.
     pub(super) connection: Arc<Connection>,
-    batcher: Batcher<OnceOutlet>,
-    limit: Duration,
+    batcher: Batcher<OnceSender>,
+    timeout: Duration,
+    /// Counts the publishes, for [`CALLS_PER_SWEEP`].
     calls: AtomicU32,
+}
+
+impl OncePublisher {
+    pub(super) fn new(server: &Arc<Server>, publisher: Publisher) -> Self {
+        let connection = Arc::new(Connection::new(server, PUBLISH_ONCE, Profile::new(TIMEOUT)));
+        let profile = publisher.profile.clone().without_lock_waits();
+        let timeout = profile.timeout;
+        let sender = OnceSender { connection: Arc::clone(&connection), profile, publisher };
+        Self { connection, batcher: Batcher::new(sender, timeout), timeout, calls: AtomicU32::new(0) }
+    }
+
+    /// If another transaction has the key, waits for its end without occupying the connection.
+    pub(super) async fn publish(
+        &self,
+        PublishOnce { queue, message, once }: PublishOnce<'_>,
+    ) -> Result<Published> {
+        let row = NewRow::new(queue, message, once.delay())?;
+        let row = Arc::new(OnceRow { row, once: once.clone(), is_new: AtomicBool::new(false) });
+        let (end, mut tries) = (after(SystemClock.now(), self.timeout), 0);
+        while let Err(error) = self.batcher.publish(Arc::clone(&row)).await {
+            if error.message() != Some(LOCKED_KEY) || end <= SystemClock.now() {
+                return Err(error);
+            }
+            tries += 1;
+            SystemClock.sleep(LOCKED_KEY_BACKOFF.delay(tries, 0)).await;
+        }
+        if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
+            remove_expired_keys(&self.connection).await;
+        }
+        Ok(if row.is_new.load(Ordering::Relaxed) { Published::New } else { Published::Duplicate })
+    }
 }
 
 struct OnceRow {
@@ -224,66 +262,25 @@ impl Item for Arc<OnceRow> {
     }
 }
 
-struct OnceOutlet {
+struct OnceSender {
     connection: Arc<Connection>,
     profile: Profile,
     publisher: Publisher,
 }
 
-/// Deletes expired keys. A failure leaves them to the next sweep.
-pub(super) async fn remove_expired_keys(connection: &Connection) {
-    let end = after(SystemClock.now(), SWEEP_LIMIT);
-    while SystemClock.now() < end {
-        match connection.query("remove keys", "SELECT WHERE windlass.remove_expired_keys()", &[]).await {
-            Ok(rows) if rows.is_empty() => return,
-            Ok(_) => {}
-            Err(error) if error.is_for_missing_permission() => {
-                return tracing::warn!(
-                    target: "windlass::postgres",
-                    "the user lacks the privilege to delete expired deduplication keys, so they will \
-                     accumulate; grant it with `GRANT EXECUTE ON FUNCTION windlass.remove_expired_keys`"
-                );
-            }
-            Err(error) => {
-                let error = Chain(&error);
-                return tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not delete expired keys");
-            }
+impl OnceSender {
+    /// Wakes the consumers of these queues. If the connection for notifications is closed, those of other brokers must poll.
+    fn wake(&self, queues: &BTreeSet<&str>) {
+        let Publisher { connection, notifier, waiters, .. } = &self.publisher;
+        // A merged notification must follow the commits of that connection, too.
+        if let Some(session) = connection.current() {
+            notifier.announce(&session, queues);
         }
+        queues.iter().for_each(|queue| waiters.wake(queue));
     }
 }
 
-impl OncePublisher {
-    pub(super) fn new(server: &Arc<Server>, publisher: Publisher) -> Self {
-        let connection = Arc::new(Connection::new(server, PUBLISH_ONCE, Profile::new(LIMIT)));
-        let profile = publisher.profile.clone().without_lock_waits();
-        let limit = profile.limit;
-        let outlet = OnceOutlet { connection: Arc::clone(&connection), profile, publisher };
-        Self { connection, batcher: Batcher::new(outlet, limit), limit, calls: AtomicU32::new(0) }
-    }
-
-    /// If another transaction has the key, waits for its end without occupying the connection.
-    pub(super) async fn publish(
-        &self,
-        PublishOnce { queue, message, once }: PublishOnce<'_>,
-    ) -> Result<Published> {
-        let row = NewRow::new(queue, message, once.delay())?;
-        let row = Arc::new(OnceRow { row, once: once.clone(), is_new: AtomicBool::new(false) });
-        let (end, mut tries) = (after(SystemClock.now(), self.limit), 0);
-        while let Err(error) = self.batcher.publish(Arc::clone(&row)).await {
-            if error.message() != Some(LOCKED_KEY) || end <= SystemClock.now() {
-                return Err(error);
-            }
-            tries += 1;
-            SystemClock.sleep(LOCKED_KEY_BACKOFF.delay(tries, 0)).await;
-        }
-        if self.calls.fetch_add(1, Ordering::Relaxed) % CALLS_PER_SWEEP == CALLS_PER_SWEEP - 1 {
-            remove_expired_keys(&self.connection).await;
-        }
-        Ok(if row.is_new.load(Ordering::Relaxed) { Published::New } else { Published::Duplicate })
-    }
-}
-
-impl Outlet for OnceOutlet {
+impl Outlet for OnceSender {
     type Item = Arc<OnceRow>;
     type Link = Arc<Session>;
 
@@ -311,7 +308,8 @@ impl Outlet for OnceOutlet {
             (&properties as _, Type::TEXT_ARRAY),
             (&delays as _, Type::FLOAT8_ARRAY),
         ];
-        let published = Box::pin(session.run_frequent(PUBLISH_ONCE, &self.profile, INSERT_ONCE, &values)).await;
+        let published =
+            Box::pin(session.run_frequent(PUBLISH_ONCE, &self.profile, INSERT_ONCE, &values)).await;
         let published = published.map_err(|error| match is_missing(&error) {
             true => Error::new(ErrorKind::Unroutable, "publish"),
             false => error,
@@ -337,17 +335,56 @@ impl Outlet for OnceOutlet {
     }
 }
 
-impl OnceOutlet {
-    /// Wakes the consumers of these queues. If the connection for notifications is closed, those of other brokers must poll.
-    fn wake(&self, queues: &BTreeSet<&str>) {
-        let Publisher { connection, notifier, waiters, .. } = &self.publisher;
-        // A merged notification must follow the commits of that connection, too.
-        if let Some(session) = connection.current() {
-            notifier.announce(&session, queues);
+/// Deletes expired keys. A failure leaves them to the next sweep.
+pub(super) async fn remove_expired_keys(connection: &Connection) {
+    let end = after(SystemClock.now(), SWEEP_TIMEOUT);
+    while SystemClock.now() < end {
+        match connection.query("remove keys", "SELECT WHERE windlass.remove_expired_keys()", &[]).await {
+            Ok(rows) if rows.is_empty() => return,
+            Ok(_) => {}
+            Err(error) if error.is_for_missing_permission() => {
+                return tracing::warn!(
+                    target: "windlass::postgres",
+                    "the user lacks the privilege to delete expired deduplication keys, so they will \
+                     accumulate; grant it with `GRANT EXECUTE ON FUNCTION windlass.remove_expired_keys`"
+                );
+            }
+            Err(error) => {
+                let error = Chain(&error);
+                return tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "could not delete expired keys");
+            }
         }
-        queues.iter().for_each(|queue| waiters.wake(queue));
     }
 }
 
+/// Refuses priorities while the schema lacks their index. `windlass.publish` does the same.
+pub(super) struct PriorityGuard {
+    lacks_index: AtomicBool,
+}
 
+impl PriorityGuard {
+    pub(super) fn new(lacks_index: bool) -> Self {
+        Self { lacks_index: lacks_index.into() }
+    }
 
+    /// Asks the server again before it refuses, so that a migration needs no restart. Never refuses a copy or
+    /// a dead letter, whose priority nobody could remove.
+    pub(super) async fn check(
+        &self,
+        connection: &Connection,
+        operation: &'static str,
+        message: &Message,
+    ) -> Result<()> {
+        if !self.lacks_index.load(Ordering::Relaxed) || message.priority_in_queue() == 0 {
+            return Ok(());
+        }
+        if message.is_copy() || DeadLetter::of(message).is_some() {
+            return Ok(());
+        }
+        if Box::pin(Index::read(connection, operation)).await? == Index::Missing {
+            return Err(schema::lacks_index(operation, "priorities"));
+        }
+        self.lacks_index.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+}

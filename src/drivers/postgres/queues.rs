@@ -61,6 +61,8 @@ pub(super) async fn insert(connection: &Connection, queues: &[&str]) -> Result<(
     }
 }
 
+/// Deletes the messages and the deduplication keys in batches of 10,000, so that no statement takes long, and then the
+/// queue. The number is that in [`PURGE`] and [`PURGE_KEYS`].
 pub(super) async fn delete(connection: &Connection, queue: &str) -> Result<()> {
     let values = [(&queue as _, Type::TEXT)];
     let key = row_key(connection, "delete queue").await?;
@@ -102,7 +104,7 @@ pub(super) async fn row_key(connection: &Connection, operation: &'static str) ->
 }
 
 /// Reports a missing schema as a missing queue, because the first queue creates the schema.
-pub(super) fn name_missing(queue: &str) -> impl Fn(Error) -> Error {
+pub(super) fn as_missing_queue(queue: &str) -> impl Fn(Error) -> Error {
     move |error| if is_missing(&error) { missing(error.operation(), queue) } else { error }
 }
 

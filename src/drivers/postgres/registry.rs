@@ -7,14 +7,12 @@ use std::sync::Arc;
 use tokio_postgres::types::Type;
 
 use super::connection::Connection;
-use super::watcher::SETTLING;
 use super::queues::is_missing;
 use super::schema;
+use super::session::SETTLING;
 use crate::drivers::shared::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::{Error, Result};
-
-
 
 /// The condition that `$2` owns the live queue `$1`.
 macro_rules! is_owned {
@@ -63,6 +61,7 @@ const REMOVE_EXPIRED: &str = "SELECT windlass.remove_expired($1)";
 /// Uses the connection of the broker, so an exclusive queue needs no separate one.
 pub(super) struct PostgresRegistry {
     connection: Arc<Connection>,
+    /// The queues that this broker owns. It revives them if they expire, instead of deleting them.
     live: LiveOwners,
 }
 
@@ -85,6 +84,7 @@ impl PostgresRegistry {
         Ok(!self.connection.query_with(operation, &SETTLING, statement, &values).await?.is_empty())
     }
 
+    /// Deletes the expired queues, or only the named one, in as many steps as the function asks for.
     async fn remove(&self, operation: &'static str, only: Option<&str>) -> Result<()> {
         let values = [(&only as _, Type::TEXT)];
         let remove = || self.connection.query_with(operation, &SETTLING, REMOVE_EXPIRED, &values);

@@ -1,4 +1,8 @@
 //! Remembers the first start of a schedule, with the privileges that `publish_once` needs.
+//!
+//! It is a row in `windlass.keys`, whose `expires_at` encodes the start. Its milliseconds are the checksum of the
+//! schedule, so the row is replaced only if the schedule has changed. [`expiry`] and [`registration`] convert the
+//! value.
 
 use tokio_postgres::types::Type;
 

@@ -1,22 +1,20 @@
-//! Creates the schema, and makes sure at the start that the driver can run on it.
+//! Creates the schema, checks at the start that the driver can run on it, and migrates it while services keep running.
+//!
+//! [`open`] migrates only if that is quick and safe. [`migrate`] is the explicit command: it may wait for long, and
+//! also builds the indexes that are too slow for the script. `migrations.rs` has the scripts.
 
-
-use std::time::Duration;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::SCHEMA;
 use super::connection::Connection;
 use super::migrations::{self, INSPECT, LATEST};
-use crate::drivers::shared::connecting::endpoint::OldSchema;
-use crate::error::{Error, ErrorKind, Escaped, Result};
-use crate::drivers::postgres::priorities::priority;
+use super::priorities::priority;
+use super::session::{Profile, Server};
 use crate::broker::Migration;
 use crate::clock::{Clock, SystemClock, within};
-use crate::drivers::postgres::connection::Connection;
-use crate::drivers::postgres::migrations::{self, LATEST};
-use super::session::Server;
-use crate::drivers::postgres::session::Profile;
-
+use crate::drivers::shared::connecting::endpoint::OldSchema;
+use crate::error::{Error, ErrorKind, Escaped, Result};
 
 const OPEN: &str = "open";
 
@@ -27,6 +25,52 @@ const FIX: &str = "run `windlass migrate --url <URL>` or `Connector::migrate` as
                    services can keep running)";
 
 const PUBLISHED: &str = "SELECT FROM pg_catalog.pg_publication_tables WHERE schemaname = 'windlass'";
+
+/// An index that the script leaves out on a large table, and that [`migrate`] then builds without blocking writes.
+struct LateIndex {
+    name: &'static str,
+    purpose: &'static str,
+    /// The same as in its migration.
+    definition: &'static str,
+}
+
+const FOR_KEYS: LateIndex = LateIndex {
+    name: "messages_turn",
+    purpose: "keyed queues",
+    definition: "(queue, message_key, turn, (CASE turn WHEN 2 THEN due_at END), number) WHERE message_key IS NOT NULL",
+};
+
+const FOR_PRIORITIES: LateIndex = LateIndex {
+    name: "messages_priority",
+    purpose: "priorities",
+    definition: concat!(
+        r#"(queue COLLATE "C", "#,
+        priority!(),
+        " DESC, due_at, number) WHERE ",
+        priority!(),
+        " IS NOT NULL"
+    ),
+};
+
+const INDEXES: [LateIndex; 2] = [FOR_KEYS, FOR_PRIORITIES];
+
+const MIGRATE: &str = "migrate";
+
+/// The timeout for building an index, and the longest lock wait.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+const BUILDERS: &str = "SELECT FROM pg_stat_progress_create_index WHERE relid = 'windlass.messages'::regclass
+    AND datname = current_database()";
+
+/// Returns each publication of the messages, with the tables that it lacks.
+const PUBLICATIONS: &str = "
+SELECT quote_ident(pubname), (
+    SELECT string_agg('windlass.' || name, ', ') FROM unnest('{keys, limits, notes}'::text[]) AS name
+    WHERE name <> ALL(tables)
+) FROM (
+    SELECT pubname, array_agg(tablename::text) AS tables FROM pg_publication_tables WHERE schemaname = 'windlass'
+    GROUP BY pubname
+) AS published WHERE 'messages' = ANY(tables)";
 
 /// A schema whose tables exist. `migrations/inspect.sql` describes the fields.
 struct Found {
@@ -114,7 +158,7 @@ pub(super) async fn open(connection: &Connection, old_schema: OldSchema) -> Resu
     Ok(Opened { lacks_priority_index: !found.has(&FOR_PRIORITIES) })
 }
 
-/// Has the short time limit of the broker's connection, which also bounds the time for which it can hold a lock.
+/// Has the short timeout of the broker's connection, which also bounds the time for which it can hold a lock.
 async fn migrate_quickly(connection: &Connection, found: &Found, old_schema: OldSchema) -> Result<()> {
     let alters_tables = migrations::alters_tables(found.version);
     let obstacle = if old_schema != OldSchema::Migrate {
@@ -189,65 +233,10 @@ pub(super) fn lacks_index(operation: &'static str, purpose: &str) -> Error {
         .with_message(format!("the `windlass` schema lacks the index for {purpose}; {FIX}"))
 }
 
-// JOINED: The indexes that the script leaves out on a large table, and that `migrate` then builds without blocking writes.
-
-struct LateIndex {
-    name: &'static str,
-    purpose: &'static str,
-    /// The same as in its migration.
-    definition: &'static str,
-}
-
-const FOR_KEYS: LateIndex = LateIndex {
-    name: "messages_turn",
-    purpose: "keyed queues",
-    definition: "(queue, message_key, turn, (CASE turn WHEN 2 THEN due_at END), number) WHERE message_key IS NOT NULL",
-};
-
-const FOR_PRIORITIES: LateIndex = LateIndex {
-    name: "messages_priority",
-    purpose: "priorities",
-    definition: concat!(
-        r#"(queue COLLATE "C", "#,
-        priority!(),
-        " DESC, due_at, number) WHERE ",
-        priority!(),
-        " IS NOT NULL"
-    ),
-};
-
-const INDEXES: [LateIndex; 2] = [FOR_KEYS, FOR_PRIORITIES];
-
-
-
-
-// JOINED: Migrates the schema while services keep running.
-
-const MIGRATE: &str = "migrate";
-
-/// The time limit for building an index, and the longest lock wait.
-const HOUR: Duration = Duration::from_secs(3_600);
-
-const BUILDERS: &str = "SELECT FROM pg_stat_progress_create_index WHERE relid = 'windlass.messages'::regclass
-    AND datname = current_database()";
-
-/// Returns each publication of the messages, with the tables that it lacks.
-const PUBLICATIONS: &str = "
-SELECT quote_ident(pubname), (
-    SELECT string_agg('windlass.' || name, ', ') FROM unnest('{keys, limits, notes}'::text[]) AS name
-    WHERE name <> ALL(tables)
-) FROM (
-    SELECT pubname, array_agg(tablename::text) AS tables FROM pg_publication_tables WHERE schemaname = 'windlass'
-    GROUP BY pubname
-) AS published WHERE 'messages' = ANY(tables)";
-
 /// Any user may call this if the schema is up to date. Has its own connection, because it can wait for long.
-pub(super) async fn migrate(
-    server: &Arc<Server>,
-    lock_wait: Duration,
-) -> Result<Migration> {
+pub(super) async fn migrate(server: &Arc<Server>, lock_wait: Duration) -> Result<Migration> {
     let lock_wait = lock_wait.min(HOUR);
-    // Each of six tries waits three times.
+    // The script tries six times to get its locks, and each try waits three times. The timeout must outlast all that.
     let connection = Connection::new(server, MIGRATE, Profile::new(Duration::from_secs(60) + lock_wait * 19));
     let migration = migrate_on(&connection, lock_wait).await;
     connection.close().await;
@@ -331,6 +320,3 @@ async fn remaining_steps(connection: &Connection, has_changed: bool) -> Result<V
     }
     Ok(steps)
 }
-
-
-

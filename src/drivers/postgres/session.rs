@@ -1,76 +1,210 @@
-//! Runs transactions on one open connection.
+//! Logs in to a server, and runs transactions on the open connection.
+//!
+//! [`Server`] has what all connections of a broker share, and finds a host that works. A [`Session`] is one open
+//! socket, which `connection.rs` replaces when it is lost. A [`Profile`] has the settings of a transaction.
 //!
 //! Behind a pooler, each transaction can run in another session of the server, which other clients use afterwards. So
 //! each transaction brings its own settings, and they end with it.
 
-
 mod cancel;
 
-
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use std::collections::HashMap;
 
-use futures::future::{join, join3, BoxFuture, Either, select, try_join};
+use futures::future::{BoxFuture, Either, join, join3, select, try_join};
+use futures::{FutureExt, TryStreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
-use tokio_postgres::{Client, Row, Statement, AsyncMessage, Config, Socket};
-use tokio_util::task::AbortOnDropHandle;
-use futures::{FutureExt, TryStreamExt, stream};
 use tokio_postgres::config::SslNegotiation;
 use tokio_postgres::tls::MakeTlsConnect;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Config, Row, Socket, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::cancel::cancel;
-use super::connection::{LIMIT, Values};
-use super::errors::{classify, ends_session, classify_login, refuses_transport};
-use crate::drivers::shared::connecting::dialer::{Watch, Dialer, log_events};
-use crate::drivers::shared::connecting::reconnect::Link;
-use crate::error::{Error, Escaped, Result, ErrorKind};
-use crate::network::url::Address;
+use super::errors::{classify, classify_login, ends_session, refuses_transport};
 use super::options::{APPLICATION_NAME, Options, is_socket};
 use super::waiters::Waiters;
+use crate::drivers::shared::connecting::dialer::{Dialer, Watch, log_events};
+use crate::drivers::shared::connecting::reconnect::Link;
+use crate::error::{Error, ErrorKind, Escaped, Result};
 use crate::network::connection::Credentials;
 use crate::network::tls;
+use crate::network::url::Address;
 
-
-
-
-
-/// The number of statements that run at once. The others wait without a time limit, so that a burst does not exceed it.
+/// The number of statements that run at once. The others wait without a timeout, so that a burst does not exceed it.
 const MAX_STATEMENTS: u32 = 32;
 
 /// The server must end a slow statement this long before the client gives up. Otherwise it could lease messages to a
 /// client that no longer waits for them.
 const MARGIN: Duration = Duration::from_secs(3);
 
+/// The timeout for logging in to one host, unless `connect_timeout` is longer.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The timeout for connecting, and for most statements. It is shorter than that of the engine, so that a silent
+/// connection is replaced.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// For settlements and the owners of exclusive queues: waits for the disk of the primary, but not for standbys.
+pub(super) static SETTLING: LazyLock<Profile> =
+    LazyLock::new(|| Profile::new(TIMEOUT).with_indexes().without_standbys());
+
+/// For fetches, which do not wait for the disk. If a crash of the server undoes a lease, its message is delivered
+/// again. The next settlement flushes all earlier leases.
+pub(super) static FETCHING: LazyLock<Profile> =
+    LazyLock::new(|| Profile::new(TIMEOUT).with_indexes().without_flush());
+
+/// The values of a statement, with their types.
+pub(super) type Values<'a> = [(&'a (dyn ToSql + Sync), Type)];
+
+/// The hosts of a database, and the state that all connections of one broker share.
+pub(super) struct Server {
+    options: Options,
+    pub(super) dialer: Arc<Dialer>,
+    /// Gets the notifications of all connections.
+    pub(super) waiters: Arc<Waiters>,
+    /// True once a source has found a keyed queue.
+    pub(super) has_keyed_queues: AtomicBool,
+}
+
+impl Server {
+    pub(super) fn new(options: Options) -> Arc<Self> {
+        let dialer = Dialer::new(&options.endpoint, log_events!("windlass::postgres", "PostgreSQL"));
+        Arc::new(Self { options, dialer, waiters: Arc::default(), has_keyed_queues: false.into() })
+    }
+
+    /// Connects with the current login and the current certificates.
+    async fn connect(&self) -> Result<(LoggedIn, Address)> {
+        let Options { endpoint, security, config, .. } = &self.options;
+        let (login, mut tls) = (endpoint.login().await?, security.load()?);
+        if config.get_ssl_negotiation() == SslNegotiation::Direct {
+            tls.alpn_protocols = vec![b"postgresql".into()];
+        }
+        let (tls, hosts) = (MakeRustlsConnect::new(tls), self.options.addresses());
+        let timeout = LOGIN_TIMEOUT.max(config.get_connect_timeout().copied().unwrap_or_default());
+        let connected =
+            self.dialer.any(&hosts, timeout, |host| self.connect_to(host, &login, &tls).boxed()).await;
+        connected.map_err(|error| match error.kind() {
+            ErrorKind::Timeout => no_response().with_source(error),
+            _ => error,
+        })
+    }
+
+    /// Connects to one host. `prefer` and `allow` try both with and without encryption.
+    async fn connect_to(
+        &self,
+        host: Address,
+        login: &Credentials,
+        tls: &MakeRustlsConnect,
+    ) -> Result<LoggedIn> {
+        let (security, mut config) = (&self.options.security, self.options.config_for(&host, login)?);
+        let tls = NamedTls { tls: tls.clone(), name: self.options.server_name(&host).to_owned() };
+        let (first, second) = security.tries(is_socket(&host.name));
+        let mut result = log_in(config.ssl_mode(first), &tls, &self.waiters).await;
+        // A certificate that fails its check must not lead to a connection without any.
+        let may_try_again = |error: &tokio_postgres::Error| {
+            refuses_transport(error) || !security.checks_certificate() && tls::explain(error).is_some()
+        };
+        if let Some(second) = second.filter(|_| result.as_ref().is_err_and(may_try_again)) {
+            let again = log_in(config.ssl_mode(second), &tls, &self.waiters).await;
+            if !again.as_ref().is_err_and(refuses_transport) {
+                result = again;
+            }
+        }
+        result.map_err(|error| classify_login(error, config.get_user().unwrap_or_default()))
+    }
+}
+
+/// A new connection.
+struct LoggedIn {
+    client: Client,
+    /// Reads and writes the socket until the connection ends.
+    traffic: BoxFuture<'static, Result<(), tokio_postgres::Error>>,
+    tls: NamedTls,
+}
+
+/// Logs in and runs an empty transaction, because a pooler reports some faults only then.
+async fn log_in(
+    config: &Config,
+    tls: &NamedTls,
+    waiters: &Arc<Waiters>,
+) -> Result<LoggedIn, tokio_postgres::Error> {
+    let (client, mut connection) = config.connect(tls.clone()).await?;
+    let waiters = Arc::clone(waiters);
+    let traffic = stream::poll_fn(move |context| connection.poll_message(context)).try_for_each(move |message| {
+        match message {
+            AsyncMessage::Notification(notification) => waiters.wake(notification.payload()),
+            AsyncMessage::Notice(notice) => {
+                tracing::debug!(target: "windlass::postgres", notice = ?notice.message(), "the server sent a notice");
+            }
+            _ => {}
+        }
+        std::future::ready(Ok(()))
+    });
+    // PgBouncer would leave the name in each session, for clients that have none. A direct connection keeps its name.
+    let has_default_name = config.get_application_name() == Some(APPLICATION_NAME);
+    let begin = if has_default_name { "BEGIN; RESET application_name" } else { "BEGIN" };
+    let probe = try_join(client.batch_execute(begin), client.batch_execute("COMMIT")).boxed();
+    let traffic = match select(probe, traffic.boxed()).await {
+        Either::Left((probed, traffic)) => probed.map(|_| traffic)?,
+        // The last reply has the reason.
+        Either::Right((ended, probe)) => probe.await.map(|_| std::future::ready(ended).boxed())?,
+    };
+    Ok(LoggedIn { client, traffic, tls: tls.clone() })
+}
+
+pub(super) fn no_response() -> Error {
+    Error::new(ErrorKind::Disconnected, "connect").with_message("the server did not respond")
+}
+
+/// Encrypts for a server whose name can differ from its address.
+#[derive(Clone)]
+struct NamedTls {
+    tls: MakeRustlsConnect,
+    name: String,
+}
+
+impl MakeTlsConnect<Socket> for NamedTls {
+    type Stream = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream;
+    type TlsConnect = <MakeRustlsConnect as MakeTlsConnect<Socket>>::TlsConnect;
+    type Error = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Error;
+
+    fn make_tls_connect(&mut self, _: &str) -> Result<Self::TlsConnect, Self::Error> {
+        MakeTlsConnect::<Socket>::make_tls_connect(&mut self.tls, &self.name)
+    }
+}
+
 /// The settings of a transaction.
 #[derive(Clone)]
 pub(super) struct Profile {
     /// Empty for a statement that is its own transaction.
     begin: String,
-    /// The time limit of the client.
-    pub(super) limit: Duration,
+    /// The timeout of the client.
+    pub(super) timeout: Duration,
 }
 
 impl Profile {
-    /// With a higher isolation level, consumers would fail because of each other. The second time limit frees the locks
+    /// With a higher isolation level, consumers would fail because of each other. The second timeout frees the locks
     /// if the network fails just before the commit.
-    pub(super) fn new(limit: Duration) -> Self {
-        let timeout = limit.saturating_sub(MARGIN).max(limit / 2).as_millis().clamp(1, i32::MAX as u128);
+    pub(super) fn new(timeout: Duration) -> Self {
+        let server_timeout =
+            timeout.saturating_sub(MARGIN).max(timeout / 2).as_millis().clamp(1, i32::MAX as u128);
         let begin = format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {timeout}; \
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {server_timeout}; \
              SET LOCAL idle_in_transaction_session_timeout = 10000"
         );
-        Self { begin, limit }
+        Self { begin, timeout }
     }
 
     /// Runs a single statement with the settings of the session. That costs the server less.
-    pub(super) fn bare(limit: Duration) -> Self {
-        Self { begin: String::new(), limit }
+    pub(super) fn bare(timeout: Duration) -> Self {
+        Self { begin: String::new(), timeout }
     }
 
     /// Makes the planner use the index that has the order of a query, whatever the statistics say. A sort that cannot be
@@ -98,7 +232,7 @@ impl Profile {
 
     /// Waits for the disk, and for any synchronous standbys, although the server, the database or the role has turned that
     /// off. Any other level stays.
-    pub(super) fn with_disk(mut self) -> Self {
+    pub(super) fn with_flush(mut self) -> Self {
         self.begin += "; SELECT set_config('synchronous_commit', 'on', true) \
                        WHERE current_setting('synchronous_commit') = 'off'";
         self
@@ -106,7 +240,7 @@ impl Profile {
 
     /// Commits without waiting for standbys or for the disk. A crash of the server can undo the transaction, unless a
     /// later one has waited.
-    pub(super) fn without_disk(mut self) -> Self {
+    pub(super) fn without_flush(mut self) -> Self {
         self.begin += "; SET LOCAL synchronous_commit = off";
         self
     }
@@ -176,7 +310,7 @@ impl Session {
         let mut all = pin!(join3(frame(&*profile.begin), work, frame("COMMIT")));
         let mut sending = Some(&self.sending);
         let (begun, done, committed) = poll_fn(|context| {
-            let _turn = sending.take().map(|sending| sending.lock());
+            let _sending = sending.take().map(|sending| sending.lock());
             all.as_mut().poll(context)
         })
         .await;
@@ -212,7 +346,7 @@ impl Session {
     pub(super) async fn is_direct(&self) -> bool {
         let ask = async || {
             let (profile, query) =
-                (Profile::bare(LIMIT), self.client.query_typed("SELECT pg_backend_pid()", &[]));
+                (Profile::bare(TIMEOUT), self.client.query_typed("SELECT pg_backend_pid()", &[]));
             let rows = self.transact("connect", &profile, query).await.unwrap_or_else(|error| {
                 tracing::debug!(target: "windlass::postgres", error = %Escaped(&error), "cannot rule out a pooler");
                 Vec::new()
@@ -224,12 +358,14 @@ impl Session {
         *self.is_direct.get_or_init(|| Box::pin(ask())).await
     }
 
+    /// Marks the session as lost, so that the next call opens a new one.
     pub(super) fn lose(&self, error: Error) {
         self.watch.lose(error);
         self.permits.close();
     }
 
-    /// Returns true if a successful commit may lack its standbys. The server reports no error if that wait is cancelled.
+    /// Returns true if a successful commit may not have reached the standbys. If a cancel request ends the wait for
+    /// them, the server reports no error.
     pub(super) fn is_cancelled(&self) -> bool {
         self.is_cancelled.load(Ordering::SeqCst)
     }
@@ -258,10 +394,9 @@ impl Link for Session {
     }
 }
 
-// JOINED: Keeps the prepared statements of one session.
-
+/// The prepared statements of one session, by their text. Only for direct connections: a pooler could lose them.
 #[derive(Default)]
-pub(super) struct Prepared(Mutex<HashMap<&'static str, Statement>>);
+struct Prepared(Mutex<HashMap<&'static str, Statement>>);
 
 impl Prepared {
     fn lock(&self) -> MutexGuard<'_, HashMap<&'static str, Statement>> {
@@ -269,7 +404,7 @@ impl Prepared {
     }
 
     /// Runs a statement, and prepares it for later calls. Sends all requests when it is first polled.
-    pub(super) async fn query(
+    async fn query(
         &self,
         client: &Client,
         text: &'static str,
@@ -289,131 +424,3 @@ impl Prepared {
         rows
     }
 }
-
-
-
-
-// JOINED: Finds a host that works, and logs in.
-
-/// The time limit for logging in to one host, unless `connect_timeout` is longer.
-const LOGIN_LIMIT: Duration = Duration::from_secs(8);
-
-/// The hosts of a database.
-pub(super) struct Server {
-    options: Options,
-    pub(super) dialer: Arc<Dialer>,
-    /// Gets the notifications of all connections.
-    pub(super) waiters: Arc<Waiters>,
-    /// True once a source has found a keyed queue.
-    pub(super) has_keyed_queues: AtomicBool,
-}
-
-/// A new connection.
-pub(super) struct LoggedIn {
-    pub(super) client: Client,
-    /// Reads and writes the socket until the connection ends.
-    pub(super) traffic: BoxFuture<'static, Result<(), tokio_postgres::Error>>,
-    pub(super) tls: NamedTls,
-}
-
-impl Server {
-    pub(super) fn new(options: Options) -> Arc<Self> {
-        let dialer = Dialer::new(&options.endpoint, log_events!("windlass::postgres", "PostgreSQL"));
-        Arc::new(Self { options, dialer, waiters: Arc::default(), has_keyed_queues: false.into() })
-    }
-
-    /// Connects with the current login and the current certificates.
-    pub(super) async fn connect(&self) -> Result<(LoggedIn, Address)> {
-        let Options { endpoint, security, config, .. } = &self.options;
-        let (login, mut tls) = (endpoint.login().await?, security.load()?);
-        if config.get_ssl_negotiation() == SslNegotiation::Direct {
-            tls.alpn_protocols = vec![b"postgresql".into()];
-        }
-        let (tls, hosts) = (MakeRustlsConnect::new(tls), self.options.addresses());
-        let limit = LOGIN_LIMIT.max(config.get_connect_timeout().copied().unwrap_or_default());
-        let connected =
-            self.dialer.any(&hosts, limit, |host| self.connect_to(host, &login, &tls).boxed()).await;
-        connected.map_err(|error| match error.kind() {
-            ErrorKind::Timeout => no_answer().with_source(error),
-            _ => error,
-        })
-    }
-
-    /// Connects to one host. `prefer` and `allow` try both with and without encryption.
-    async fn connect_to(
-        &self,
-        host: Address,
-        login: &Credentials,
-        tls: &MakeRustlsConnect,
-    ) -> Result<LoggedIn> {
-        let (security, mut config) = (&self.options.security, self.options.config_for(&host, login)?);
-        let tls = NamedTls { tls: tls.clone(), name: self.options.server_name(&host).to_owned() };
-        let (first, second) = security.tries(is_socket(&host.name));
-        let mut result = log_in(config.ssl_mode(first), &tls, &self.waiters).await;
-        // A certificate that fails its check must not lead to a connection without any.
-        let may_try_again = |error: &tokio_postgres::Error| {
-            refuses_transport(error) || !security.checks_certificate() && tls::explain(error).is_some()
-        };
-        if let Some(second) = second.filter(|_| result.as_ref().is_err_and(may_try_again)) {
-            let again = log_in(config.ssl_mode(second), &tls, &self.waiters).await;
-            if !again.as_ref().is_err_and(refuses_transport) {
-                result = again;
-            }
-        }
-        result.map_err(|error| classify_login(error, config.get_user().unwrap_or_default()))
-    }
-}
-
-/// Logs in and runs an empty transaction, because a pooler reports some faults only then.
-async fn log_in(
-    config: &Config,
-    tls: &NamedTls,
-    waiters: &Arc<Waiters>,
-) -> Result<LoggedIn, tokio_postgres::Error> {
-    let (client, mut connection) = config.connect(tls.clone()).await?;
-    let waiters = Arc::clone(waiters);
-    let traffic = stream::poll_fn(move |context| connection.poll_message(context)).try_for_each(move |message| {
-        match message {
-            AsyncMessage::Notification(notification) => waiters.wake(notification.payload()),
-            AsyncMessage::Notice(notice) => {
-                tracing::debug!(target: "windlass::postgres", notice = ?notice.message(), "the server sent a notice");
-            }
-            _ => {}
-        }
-        std::future::ready(Ok(()))
-    });
-    // PgBouncer would leave the name in each session, for clients that have none. A direct connection keeps its name.
-    let has_default_name = config.get_application_name() == Some(APPLICATION_NAME);
-    let begin = if has_default_name { "BEGIN; RESET application_name" } else { "BEGIN" };
-    let probe = try_join(client.batch_execute(begin), client.batch_execute("COMMIT")).boxed();
-    let traffic = match select(probe, traffic.boxed()).await {
-        Either::Left((probed, traffic)) => probed.map(|_| traffic)?,
-        // The last reply has the reason.
-        Either::Right((ended, probe)) => probe.await.map(|_| std::future::ready(ended).boxed())?,
-    };
-    Ok(LoggedIn { client, traffic, tls: tls.clone() })
-}
-
-pub(super) fn no_answer() -> Error {
-    Error::new(ErrorKind::Disconnected, "connect").with_message("the server did not respond")
-}
-
-/// Encrypts for a server whose name can differ from its address.
-#[derive(Clone)]
-pub(super) struct NamedTls {
-    pub(super) tls: MakeRustlsConnect,
-    pub(super) name: String,
-}
-
-impl MakeTlsConnect<Socket> for NamedTls {
-    type Stream = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream;
-    type TlsConnect = <MakeRustlsConnect as MakeTlsConnect<Socket>>::TlsConnect;
-    type Error = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Error;
-
-    fn make_tls_connect(&mut self, _: &str) -> Result<Self::TlsConnect, Self::Error> {
-        MakeTlsConnect::<Socket>::make_tls_connect(&mut self.tls, &self.name)
-    }
-}
-
-
-

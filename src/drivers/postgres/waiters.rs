@@ -1,4 +1,7 @@
 //! Wakes the sources of a broker that wait for messages.
+//!
+//! A wake-up comes from a notification of the server, from a poll of the watcher, or from a publish of this broker. It
+//! may be needless, which costs one empty fetch.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,6 +21,7 @@ pub(super) struct Waiters(Mutex<HashMap<String, Vec<Arc<Waiter>>>>);
 #[derive(Default)]
 pub(super) struct Waiter {
     signal: Notify,
+    /// The number of running calls of [`wait`](Self::wait). The watcher polls only for sources that have one.
     waits: AtomicUsize,
     /// The head of the latest wait.
     head: Mutex<Option<Arc<Head>>>,
@@ -81,6 +85,7 @@ impl Waiter {
     }
 }
 
+/// Lowers `waits` when a wait ends or is cancelled.
 struct Waiting<'a>(&'a Waiter);
 
 impl Drop for Waiting<'_> {

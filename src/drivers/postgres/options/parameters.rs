@@ -1,17 +1,15 @@
 //! Collects the parameters of libpq from the URL, the service file and the environment, in this order of precedence.
+//!
+//! URLs are often written for other clients or by hosting companies, so their parameters are translated or ignored.
 
 use std::collections::HashMap;
 use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::{is_socket, files};
+use super::{files, is_socket};
 use crate::error::{Error, Escaped, Result};
 use crate::network::url::{Url, invalid};
-
-
-/// Returns the value of an environment variable.
-pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The parameters that have an effect, each with its environment variable, if it has one.
 const KNOWN: [(&str, &str); 43] = [
@@ -60,6 +58,35 @@ const KNOWN: [(&str, &str); 43] = [
     ("user", "PGUSER"),
 ];
 
+/// The parameters of other clients that choose neither the server nor the login, and protect nothing.
+const IGNORED: [&str; 7] = [
+    // libpq. Some only refine a parameter that is refused.
+    "authtype client_encoding gssdelegation gsslib krbsrvname max_protocol_version oauth_client_id oauth_client_secret \
+     oauth_scope scram_server_key sslcompression sslkeylogfile sslpassword tty",
+    // Prisma.
+    "connection_limit max_connection_lifetime max_idle_connection_lifetime pgbouncer pool_timeout schema socket_timeout \
+     statement_cache_size",
+    // JDBC.
+    "assumeMinServerVersion autosave binaryTransfer cancelSignalTimeout characterEncoding currentSchema \
+     defaultRowFetchSize hostRecheckSeconds loggerFile loggerLevel loginTimeout preferQueryMode prepareThreshold \
+     preparedStatementCacheQueries preparedStatementCacheSizeMiB reWriteBatchedInserts stringtype tcpNoDelay useUnicode",
+    // pgx, lib/pq, sqlx and golang-migrate.
+    "binary_parameters default_query_exec_mode description_cache_capacity pool_health_check_period \
+     pool_max_conn_idle_time pool_max_conn_lifetime pool_max_conn_lifetime_jitter pool_max_conns pool_min_conns \
+     pool_min_idle_conns prefer_simple_protocol statement_cache_capacity statement_cache_mode x-migrations-table",
+    // Rails, Ecto, Doctrine, SQLAlchemy and the clients for Node.js.
+    "advisory_locks charset checkout_timeout encoding idle_timeout max max_lifetime pool pool_size prepare \
+     prepared_statement_cache_size prepared_statements query_timeout reconnect schema_search_path serverVersion \
+     timeout uselibpqcompat",
+    // Supabase and Vercel.
+    "pool_mode supa workaround",
+    // Settings that some clients send to the server.
+    "datestyle extra_float_digits idle_in_transaction_session_timeout lock_timeout search_path statement_timeout timezone",
+];
+
+/// Returns the value of an environment variable.
+pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+
 /// Each value has the name of its variable, if it comes from one.
 type Values = HashMap<&'static str, (String, Option<&'static str>)>;
 
@@ -78,7 +105,7 @@ impl Parameters {
         let found = KNOWN
             .into_iter()
             .filter(|(name, variable)| !variable.is_empty() && !all.values.contains_key(name));
-        let mut of_variables = HashMap::new();
+        let mut from_variables = HashMap::new();
         for (name, variable) in found {
             let Some(value) = variables(variable).filter(|value| !value.is_empty()) else { continue };
             if let Some(reason) = all.reason_to_ignore(name, &value) {
@@ -89,12 +116,12 @@ impl Parameters {
                     variable = Escaped(&variable), reason = Escaped(&reason), fix = Escaped(&fix)
                 );
             } else {
-                of_variables.insert(name, (value, Some(variable)));
+                from_variables.insert(name, (value, Some(variable)));
             }
         }
-        all.add_service(&of_variables, variables)?;
-        of_variables.extend(all.values);
-        Ok(Self { values: of_variables, ..all })
+        all.add_service(&from_variables, variables)?;
+        from_variables.extend(all.values);
+        Ok(Self { values: from_variables, ..all })
     }
 
     /// Keeps a variable that is meant for another program from redirecting, weakening or breaking the URL.
@@ -107,9 +134,10 @@ impl Parameters {
         );
         match name {
             "dbname" | "hostaddr" | "options" | "port" | "service" | "target_session_attrs" => of_url,
-            "sslmode" if is_same(value, "disable") || is_same(value, "allow") => of_url
-                .or((has("sslrootcert") || has("sslaccept"))
-                    .then_some("the URL asks for certificate verification")),
+            "sslmode" if is_same(value, "disable") || is_same(value, "allow") => {
+                of_url.or((has("sslrootcert") || has("sslaccept"))
+                    .then_some("the URL asks for certificate verification"))
+            }
             "sslrootcert" if value != "system" && !Path::new(value).exists() => {
                 Some("it points to a file that does not exist")
             }
@@ -183,9 +211,9 @@ impl Parameters {
         }
     }
 
-    fn add_service(&mut self, of_variables: &Values, variables: Variables<'_>) -> Result<()> {
+    fn add_service(&mut self, from_variables: &Values, variables: Variables<'_>) -> Result<()> {
         let get =
-            |name| self.get(name).or(of_variables.get(name).map(|(value, _)| &**value)).map(String::from);
+            |name| self.get(name).or(from_variables.get(name).map(|(value, _)| &**value)).map(String::from);
         let Some(service) = get("service") else { return Ok(()) };
         let own = get("servicefile").map(PathBuf::from);
         let own = own.or_else(|| self.at_home(".pg_service.conf").filter(|file| file.exists()));
@@ -257,45 +285,17 @@ fn known(name: &str) -> Option<&'static str> {
     KNOWN.into_iter().map(|(known, _)| known).find(|known| is_same(known, name))
 }
 
-// JOINED: The parameters of other clients and of hosting companies.
-
-/// Parameters that choose neither the server nor the login, and protect nothing.
-const IGNORED: [&str; 7] = [
-    // libpq. Some only refine a parameter that is refused.
-    "authtype client_encoding gssdelegation gsslib krbsrvname max_protocol_version oauth_client_id oauth_client_secret \
-     oauth_scope scram_server_key sslcompression sslkeylogfile sslpassword tty",
-    // Prisma.
-    "connection_limit max_connection_lifetime max_idle_connection_lifetime pgbouncer pool_timeout schema socket_timeout \
-     statement_cache_size",
-    // JDBC.
-    "assumeMinServerVersion autosave binaryTransfer cancelSignalTimeout characterEncoding currentSchema \
-     defaultRowFetchSize hostRecheckSeconds loggerFile loggerLevel loginTimeout preferQueryMode prepareThreshold \
-     preparedStatementCacheQueries preparedStatementCacheSizeMiB reWriteBatchedInserts stringtype tcpNoDelay useUnicode",
-    // pgx, lib/pq, sqlx and golang-migrate.
-    "binary_parameters default_query_exec_mode description_cache_capacity pool_health_check_period \
-     pool_max_conn_idle_time pool_max_conn_lifetime pool_max_conn_lifetime_jitter pool_max_conns pool_min_conns \
-     pool_min_idle_conns prefer_simple_protocol statement_cache_capacity statement_cache_mode x-migrations-table",
-    // Rails, Ecto, Doctrine, SQLAlchemy and the clients for Node.js.
-    "advisory_locks charset checkout_timeout encoding idle_timeout max max_lifetime pool pool_size prepare \
-     prepared_statement_cache_size prepared_statements query_timeout reconnect schema_search_path serverVersion \
-     timeout uselibpqcompat",
-    // Supabase and Vercel.
-    "pool_mode supa workaround",
-    // Settings that some clients send to the server.
-    "datestyle extra_float_digits idle_in_transaction_session_timeout lock_timeout search_path statement_timeout timezone",
-];
-
 /// Removes the differences between `application_name`, `application-name` and `ApplicationName`.
-fn plain(word: &str) -> String {
+fn normalize(word: &str) -> String {
     word.replace(['_', '-'], "").to_ascii_lowercase()
 }
 
-pub(super) fn is_same(first: &str, second: &str) -> bool {
-    plain(first) == plain(second)
+fn is_same(first: &str, second: &str) -> bool {
+    normalize(first) == normalize(second)
 }
 
-pub(super) fn is_ignored(name: &str, value: &str) -> bool {
-    match (&*plain(name), &*plain(value)) {
+fn is_ignored(name: &str, value: &str) -> bool {
+    match (&*normalize(name), &*normalize(value)) {
         ("ssl", "false" | "0") => true,
         ("sslfactory", "org.postgresql.ssl.libpqfactory") => true,
         _ => IGNORED.iter().flat_map(|names| names.split(' ')).any(|ignored| is_same(ignored, name)),
@@ -303,7 +303,7 @@ pub(super) fn is_ignored(name: &str, value: &str) -> bool {
 }
 
 /// Converts `options[name]=value`, as sqlx writes it, to a part of `options`.
-pub(super) fn server_option(name: &str, value: &str) -> Option<String> {
+fn server_option(name: &str, value: &str) -> Option<String> {
     let name = name.strip_prefix("options[")?.strip_suffix(']').filter(|name| !name.is_empty())?;
     let mut option = "-c ".to_owned();
     for c in format!("{name}={value}").chars() {
@@ -317,8 +317,8 @@ pub(super) fn server_option(name: &str, value: &str) -> Option<String> {
 }
 
 /// Returns the usual name and value of a parameter that has another form.
-pub(super) fn translate<'a>(name: &str, value: &'a str) -> Option<(&'static str, &'a str)> {
-    Some(match (&*plain(name), &*plain(value)) {
+fn translate<'a>(name: &str, value: &'a str) -> Option<(&'static str, &'a str)> {
+    Some(match (&*normalize(name), &*normalize(value)) {
         ("database", _) => ("dbname", value),
         ("username", _) => ("user", value),
         ("keepalivesretries", _) => ("keepalives_count", value),
@@ -337,6 +337,3 @@ pub(super) fn translate<'a>(name: &str, value: &'a str) -> Option<(&'static str,
         _ => return None,
     })
 }
-
-
-

@@ -54,7 +54,7 @@ impl Security {
         };
         let tls = match mode {
             Mode::Disable => Tls { verify: Some(Verify::None), ..Tls::default() },
-            _ => with_identity(demanded.unwrap_or_default().or(checks(parameters, mode)), parameters)?,
+            _ => with_identity(demanded.unwrap_or_default().or(verification(parameters, mode)), parameters)?,
         };
         let sends_name = parameters.get("sslsni") != Some("0");
         let security = Self { mode, is_demanded, tls, versions: versions(parameters)?, sends_name };
@@ -117,7 +117,7 @@ fn default_file(parameters: &Parameters, name: &str) -> Option<PathBuf> {
 }
 
 /// Returns the checks of the server's certificate.
-fn checks(parameters: &Parameters, mode: Mode) -> Tls {
+fn verification(parameters: &Parameters, mode: Mode) -> Tls {
     let ca_file = match parameters.get("sslrootcert") {
         Some("system") => None,
         Some(file) => Some(file.into()),
@@ -168,6 +168,7 @@ fn with_identity(tls: Tls, parameters: &Parameters) -> Result<Tls> {
 }
 
 fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>> {
+    // The numbers are the minor versions. rustls has only TLS 1.2 and 1.3, so a lower minimum is raised.
     let minors = [("TLSv1", 0), ("TLSv1.1", 1), ("TLSv1.2", 2), ("TLSv1.3", 3)];
     let min = parameters.choice("ssl_min_protocol_version", &minors)?.unwrap_or(0).max(2);
     let max = parameters.choice("ssl_max_protocol_version", &minors[min..])?.unwrap_or(3);

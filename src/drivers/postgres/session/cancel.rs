@@ -1,13 +1,16 @@
-//! Cancels a running statement over a second connection.
+//! Uses the `CancelRequest` of the protocol for two purposes.
 //!
-//! tokio-postgres hangs up right after its request, and PgBouncer then drops the request. So the streams here wait until
-//! the server hangs up.
+//! [`cancel`] ends a running statement over a second connection. tokio-postgres hangs up right after its request, and
+//! PgBouncer then drops the request. So the streams here wait until the server hangs up.
+//!
+//! [`pid`] finds the process id that the server has announced at the login, which reveals a pooler. tokio-postgres
+//! shows it only in a cancel request, so it is made to write one into memory.
 
+use std::convert::Infallible;
+use std::future::{Ready, ready};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::convert::Infallible;
-use std::future::{Ready, ready};
 
 use futures::future::{BoxFuture, join_all};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -20,12 +23,11 @@ use super::NamedTls;
 use crate::error::BoxError;
 use crate::network::url::Address;
 
+/// The code that starts a `CancelRequest`, after its length. The process id follows.
+const CANCEL: [u8; 4] = 80_877_102_i32.to_be_bytes();
 
-
-
-
-/// Sends the request. The caller sets the time limit.
-pub(in crate::drivers::postgres) async fn cancel(token: &CancelToken, host: &Address, tls: &NamedTls) -> Result<(), BoxError> {
+/// Sends the request. The caller sets the timeout.
+pub(super) async fn cancel(token: &CancelToken, host: &Address, tls: &NamedTls) -> Result<(), BoxError> {
     #[cfg(unix)]
     if let Some(folder) = crate::drivers::postgres::options::socket_folder(&host.name) {
         let socket = tokio::net::UnixStream::connect(format!("{folder}/.s.PGSQL.{}", host.port)).await?;
@@ -41,7 +43,7 @@ pub(in crate::drivers::postgres) async fn cancel(token: &CancelToken, host: &Add
 }
 
 /// A stream that leaves its shutdown to the server.
-pub(in crate::drivers::postgres) struct Lingering<S>(S);
+pub(super) struct Lingering<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
     fn poll_read(
@@ -88,21 +90,14 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> TlsConnect<Lingering<S>
     }
 }
 
-// JOINED: Finds the process id that the server has announced at the login.
-// JOINED:
-// JOINED: tokio-postgres reveals it only in a request to cancel a statement. So this module lets it write one into memory.
-
-/// The start of a `CancelRequest`, after its length. The process id follows.
-const CANCEL: [u8; 4] = 80_877_102_i32.to_be_bytes();
-
-pub(in crate::drivers::postgres) async fn pid(token: &CancelToken) -> Option<i32> {
+pub(super) async fn pid(token: &CancelToken) -> Option<i32> {
     let mut written = Vec::new();
     token.cancel_query_raw(Recorder(&mut written), Unencrypted).await.ok()?;
     let start = written.windows(4).position(|bytes| bytes == CANCEL)? + 4;
     Some(i32::from_be_bytes(*written.get(start..)?.first_chunk()?))
 }
 
-/// A server that agrees to TLS, and keeps all requests.
+/// A fake server that agrees to TLS (with the byte `S`), and records all that the client writes.
 struct Recorder<'a>(&'a mut Vec<u8>);
 
 impl AsyncRead for Recorder<'_> {
@@ -133,6 +128,7 @@ impl TlsStream for Recorder<'_> {
     }
 }
 
+/// A TLS connector that does nothing, so that the [`Recorder`] sees plain text.
 struct Unencrypted;
 
 impl<'a> TlsConnect<Recorder<'a>> for Unencrypted {
@@ -144,6 +140,3 @@ impl<'a> TlsConnect<Recorder<'a>> for Unencrypted {
         ready(Ok(stream))
     }
 }
-
-
-
