@@ -10,13 +10,6 @@
 )]
 
 mod backend;
-mod keyed;
-mod limits;
-mod progress;
-mod schedules;
-// The unit tests poll, as macOS and Windows do. Those in `tests/drivers/sqlite` use inotify.
-#[cfg_attr(any(test, not(target_os = "linux")), path = "sqlite/no_bell.rs")]
-mod bell;
 mod browse;
 mod changes;
 mod checks;
@@ -28,13 +21,17 @@ mod errors;
 mod exclusive;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+mod keyed;
+mod limits;
 mod lock_waits;
 mod message;
 mod options;
 mod priorities;
+mod progress;
 mod publisher;
 mod queues;
 mod retention;
+mod schedules;
 mod schema;
 mod thread;
 mod transaction;
@@ -49,6 +46,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::handler::Context;
 
 const LOG: &str = "windlass::sqlite";
+
+/// The number in `windlass_schema`. Released processes refuse a higher one, so only a change that must keep them out
+/// raises it.
+const VERSION: u32 = 1;
 
 /// The SQL script that creates the tables of windlass, for your own migrations. It can run again, and alters no table:
 /// [`open`](crate::open) adds the columns that the tables and views of an older file lack.

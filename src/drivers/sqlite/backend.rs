@@ -1,4 +1,4 @@
-//! The methods of a broker on SQLite.
+//! Implements [`Backend`] and [`Tools`] for SQLite, by passing each call to the file that has its statements.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,13 +6,16 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use super::database::{Call, Database};
-use super::driver::{SqliteDriver, Source};
+use super::driver::{Source, SqliteDriver};
 use super::errors::Failure;
 use super::exclusive::SqliteRegistry;
-use super::worker::Access;
 use super::options::{Mode, Options};
+use super::transaction::Access;
 use super::{browse, changes, keyed, limits, publisher, queues, schema};
-use crate::broker::backend::{Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration, Reservation, StorageKey, Survey, Tools, View, Visitor};
+use crate::broker::backend::{
+    Backend, BrokerFacts, Change, Grant, Hold, Pause, Publish, PublishOnce, RegisterSchedule, Registration,
+    Reservation, StorageKey, Survey, Tools, View, Visitor,
+};
 use crate::broker::{Broker, ListedQueue, Migration, Published, QueueStats};
 use crate::clock::SystemClock;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -22,8 +25,6 @@ use crate::drivers::shared::open_source;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::MessageSource;
-
-
 
 struct SqliteBackend {
     database: Arc<Database>,
@@ -78,7 +79,7 @@ impl Backend for SqliteBackend {
 
     fn publish<'a>(&'a self, request: Publish<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let published = publisher::publish(&self.database, self.options.publish_limit, request).await;
+            let published = publisher::publish(&self.database, self.options.publish_timeout, request).await;
             published.inspect_err(|error| self.sweep_after(error))
         })
     }
@@ -90,7 +91,7 @@ impl Backend for SqliteBackend {
     fn republish<'a>(&'a self, View { queue, .. }: View<'a>, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let published =
-                publisher::republish(&self.database, self.options.publish_limit, queue, message).await;
+                publisher::republish(&self.database, self.options.publish_timeout, queue, message).await;
             published.inspect_err(|error| self.sweep_after(error))
         })
     }
@@ -98,14 +99,14 @@ impl Backend for SqliteBackend {
     fn publish_once<'a>(&'a self, request: PublishOnce<'a>) -> BoxFuture<'a, Result<Published>> {
         Box::pin(async move {
             let published =
-                publisher::publish_once(&self.database, self.options.publish_limit, request).await;
+                publisher::publish_once(&self.database, self.options.publish_timeout, request).await;
             published.inspect_err(|error| self.sweep_after(error))
         })
     }
 
     fn broadcast<'a>(&'a self, topic: &'a str, message: Message) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            publisher::broadcast(&self.database, self.options.publish_limit, topic, message).await?;
+            publisher::broadcast(&self.database, self.options.publish_timeout, topic, message).await?;
             self.owners.sweep();
             Ok(())
         })
@@ -166,7 +167,7 @@ impl Backend for SqliteBackend {
     fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
         Box::pin(async move {
             let call = Call::new("migrate", Access::Create);
-            let call = Call { limit: call.limit.max(lock_wait), ..call };
+            let call = Call { timeout: call.timeout.max(lock_wait), ..call };
             self.database.run(call, |transaction| schema::migrate(transaction.connection)).await.map(Some)
         })
     }

@@ -1,25 +1,25 @@
 //! Lists queues, and counts and reads their messages without a lease.
 //!
-//! A long queue is read in short transactions. So consumers go on meanwhile, and the log can start again.
+//! A long queue is read in short transactions. So consumers go on meanwhile, and the write-ahead log can start again.
+//!
+//! In a keyed queue, a message that waits for its key is *parked*: its `due_at` is [`PARKING`] too large. So the
+//! statements run once for each of the two ranges of times. "Urgent" messages are those with a priority above 0.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::OptionalExtension;
 
+use super::clock::PARKING;
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
-use super::worker::Access;
-use super::keyed::{self, PARKING};
 use super::message::{Stored, select_ready};
 use super::priorities::{self, select_urgent};
-use super::progress;
-use super::transaction::Transaction;
+use super::transaction::{Access, Transaction};
+use super::{keyed, progress};
 use crate::broker::backend::{Part, Presence, StorageKey, Survey, Visitor};
 use crate::broker::{ListedQueue, QueueStats};
 use crate::error::Result;
-
-
 
 const LIST: &str = "SELECT name FROM windlass_queues WHERE expires_at IS NULL OR expires_at > ?1";
 
@@ -129,7 +129,7 @@ pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats
 /// Counts the due, the delayed and the leased messages with a `due_at` above `start` and up to `end`.
 ///
 /// Parked messages are counted apart, against a time that is just as late. Both counts share a transaction, because they
-/// would miss a message that gets its turn between them.
+/// would miss a message that is unparked between them.
 fn count_part(transaction: &Transaction<'_>, queue: &str, start: i64, end: i64) -> Outcome<(i64, i64, i64)> {
     let mut count = transaction.prepare(COUNT)?;
     let free = (queue, start, end.min(PARKING), transaction.now);
@@ -146,7 +146,7 @@ pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
         let in_flight: Option<i64> =
             transaction.prepare(OLDEST_IN_FLIGHT)?.query_row((&queue, now), |row| row.get(0))?;
         let keys = keyed::count(transaction, &queue)?;
-        // Without a consumer, no message gets its turn.
+        // Without a consumer, no message is unparked.
         let unattended = age(keyed::next_due(transaction.connection, &queue)?, now)
             .min(keys.as_ref().and_then(|keys| keys.oldest));
         let oldest_other = age(in_flight, now).max(unattended);

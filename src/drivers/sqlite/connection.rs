@@ -1,4 +1,7 @@
 //! Opens the file, and begins and ends transactions. Runs on the thread of the worker.
+//!
+//! Refuses a file that cannot keep its messages: one on an unsafe mount, one with a newer schema, and one that was
+//! moved while it was open. "The log" is the write-ahead log (`-wal`), whose checkpoints are in `wal.rs`.
 
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
@@ -8,13 +11,15 @@ use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::errors::{Failure, Outcome};
-use super::worker::Access;
 use super::options::{Mode, Options};
+use super::transaction::Access;
 use super::wal::{self, Wal};
-use super::{LOG, checks, schema};
+use super::{LOG, VERSION};
 use crate::error::Escaped;
 
-
+/// The file systems that several machines can mount. Those do not share the index of the log, so they overwrite each
+/// other's commits: <https://www.sqlite.org/wal.html>.
+const NETWORK_FILE_SYSTEMS: [&str; 7] = ["ceph", "cifs", "fuse.gcsfuse", "fuse.sshfs", "nfs", "nfs4", "smb3"];
 
 /// An open database.
 pub(super) struct File {
@@ -99,7 +104,7 @@ impl File {
     /// Fails if the path no longer leads to the open file. Its commits would then be lost silently, so this rolls back.
     ///
     /// The file is not opened again, because other connections may still use the same log for the old file.
-    pub(super) fn check_place(&mut self) -> Outcome<()> {
+    pub(super) fn check_not_moved(&mut self) -> Outcome<()> {
         let is_gone = |(path, known): &(PathBuf, _)| match path.metadata() {
             Ok(found) => Some(identity(&found)) != *known,
             Err(error) => error.kind() == std::io::ErrorKind::NotFound,
@@ -124,7 +129,7 @@ impl File {
         let Some((path, _)) = self.identities.first().filter(|_| self.wal.is_none()).cloned() else {
             return Ok(());
         };
-        if schema::version(&self.connection)? > 0 {
+        if version(&self.connection)? > 0 {
             // SQLite opens a read-only file without an error, and even begins a transaction for writing.
             self.run("DELETE FROM windlass_schema WHERE 0")?;
         } else if access != Access::Create {
@@ -135,19 +140,19 @@ impl File {
             return Err(Failure::NoWal);
         }
         // The first read after the change creates the log.
-        let is_shared = schema::is_shared(&self.connection)?;
+        let is_shared = is_shared(&self.connection)?;
         let log = wal::path_of(&path);
         self.wal =
             Some(Wal::new(&self.connection, connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE)?, &log)?);
         self.identities.push((log.clone(), identity_of(&log)));
-        checks::warn_about_file(&path, is_shared);
+        warn_about_file(&path, is_shared);
         Ok(())
     }
 
     /// Begins a transaction on tables of a known version. One that writes takes the lock at once, so its work cannot fail
     /// for a lock.
     pub(super) fn begin(&mut self, access: Access) -> Outcome<()> {
-        self.check_place()?;
+        self.check_not_moved()?;
         if access == Access::Read {
             self.run("BEGIN")?;
         } else {
@@ -160,15 +165,15 @@ impl File {
             self.run("BEGIN IMMEDIATE")?;
         }
         let checked = match access {
-            Access::Create => schema::version(&self.connection).map(drop),
-            _ => schema::check(&self.connection),
+            Access::Create => version(&self.connection).map(drop),
+            _ => check_version(&self.connection),
         };
         checked.inspect_err(|_| self.roll_back())
     }
 
     pub(super) fn commit(&mut self) -> Outcome<()> {
         // Calls that have started after the check in `begin` may have joined the transaction.
-        self.check_place()?;
+        self.check_not_moved()?;
         self.run("COMMIT").inspect_err(|_| self.roll_back()).map_err(|failure| match failure {
             Failure::Sqlite(error) if error.sqlite_error_code() == Some(ErrorCode::SystemIoFailure) => {
                 Failure::Uncertain(error)
@@ -226,12 +231,6 @@ impl File {
     }
 }
 
-// JOINED: Refuses a place in which the file cannot keep its messages.
-
-/// The file systems that several machines can mount. Those do not share the index of the log, so they overwrite each
-/// other's commits: <https://www.sqlite.org/wal.html>.
-const NETWORK_FILE_SYSTEMS: [&str; 7] = ["ceph", "cifs", "fuse.gcsfuse", "fuse.sshfs", "nfs", "nfs4", "smb3"];
-
 #[derive(Debug, PartialEq)]
 enum Mount {
     Local,
@@ -243,7 +242,7 @@ enum Mount {
 }
 
 /// Checks the place of a file that is about to be opened for writing. The file need not exist.
-pub(super) fn check_mount(Options { path, is_single_host, .. }: &Options) -> Outcome<()> {
+fn check_mount(Options { path, is_single_host, .. }: &Options) -> Outcome<()> {
     // Only Linux has this list.
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let in_real_folder = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
@@ -274,8 +273,41 @@ fn find_mount(mounts: &str, path: &Path) -> Mount {
     }
 }
 
+/// Returns the version of the tables, or 0 if the file has none.
+pub(super) fn version(connection: &Connection) -> Outcome<u32> {
+    let found = connection
+        .prepare_cached("SELECT coalesce(max(version), 0) FROM windlass_schema")
+        .and_then(|mut select| select.query_row([], |row| row.get(0)));
+    match found.map_err(Failure::from) {
+        Ok(version) if version > VERSION => Err(Failure::NewerSchema(version)),
+        Err(Failure::NoSchema) => Ok(0),
+        found => found,
+    }
+}
 
+/// Fails unless the file has tables that this version can use.
+fn check_version(connection: &Connection) -> Outcome<()> {
+    if version(connection)? == 0 { Err(Failure::NoSchema) } else { Ok(()) }
+}
 
+/// Returns true if the file also has tables of an application.
+pub(super) fn is_shared(connection: &Connection) -> Outcome<bool> {
+    let select = "SELECT 1 FROM sqlite_master
+        WHERE type = 'table' AND name NOT GLOB 'windlass_*' AND name NOT GLOB 'sqlite_*'";
+    Ok(connection.prepare_cached(select)?.exists([])?)
+}
+
+/// `is_shared` is true if the file also has the tables of an application.
+fn warn_about_file(path: &Path, is_shared: bool) {
+    if is_shared && wal::has_reset_race(rusqlite::version_number()) {
+        tracing::warn!(
+            target: LOG, file = %Escaped(path.display()), version = rusqlite::version(),
+            "this SQLite version has a bug that can lose commits when another connection checkpoints the \
+             WAL; upgrade `libsqlite3-sys` to get SQLite 3.51.3 or later (for a workaround, see \
+             `docs/reference/sqlite.md`)",
+        );
+    }
+}
 
 #[test]
 fn the_innermost_mount_of_a_file_decides() {

@@ -1,4 +1,9 @@
-//! Runs work on the thread that owns the file, and waits for its result within a time limit.
+//! The async handle to the worker thread, which owns the file: sends it work, and waits for the result within a
+//! timeout.
+//!
+//! Work is a closure that gets a [`Transaction`]. It can run more than once, because a shared transaction is rolled
+//! back if another job fails. If it returns [`Failure::Rejected`], the transaction goes on, so it must not have changed
+//! anything.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,42 +12,46 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::errors::{Failure, Outcome};
-use super::worker::{Access, Jobs, Ticket, Work};
-use super::options::{LOCK_LIMIT, Options};
-use super::queues;
+use super::options::{LOCK_TIMEOUT, Options};
 use super::thread::WorkerThread;
-use super::transaction::Transaction;
+use super::transaction::{Access, Transaction};
+use super::worker::{JobId, Jobs, Work};
 use crate::clock::{Clock, SystemClock, after, within};
-use crate::drivers::shared::exclusive::revival::LiveOwners;
+use crate::drivers::shared::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::error::{Error, Result};
 
+/// The timeout for the calls of a source. The engine gives up after 10 s, and would not know the cause.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// An `expires_at` of 0 marks a queue whose deletion has begun.
+const EXPIRED_OWNERS: &str =
+    "SELECT owner FROM windlass_queues WHERE expires_at BETWEEN 1 AND ?1 AND owner IS NOT NULL";
 
-/// The time limit for the calls of a source. The engine gives up after 10 s, and would not know the cause.
-const SOURCE_LIMIT: Duration = Duration::from_secs(8);
+const REVIVE: &str = "UPDATE windlass_queues SET expires_at = ?2 + lease WHERE name = ?1";
 
-/// A call, without its work.
+/// The description of a call: its name for errors, the transaction that it needs, and its timeout.
 #[derive(Clone, Copy)]
 pub(super) struct Call {
     pub(super) operation: &'static str,
     pub(super) access: Access,
     /// The time for which it waits while nothing is committed.
-    pub(super) limit: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl Call {
     pub(super) const fn new(operation: &'static str, access: Access) -> Self {
-        Self { operation, access, limit: LOCK_LIMIT }
+        Self { operation, access, timeout: LOCK_TIMEOUT }
     }
 
-    pub(super) const fn of_source(operation: &'static str, access: Access) -> Self {
-        Self { operation, access, limit: SOURCE_LIMIT }
+    pub(super) const fn for_source(operation: &'static str, access: Access) -> Self {
+        Self { operation, access, timeout: SOURCE_TIMEOUT }
     }
 }
 
 /// The owner of the worker, which ends when this is closed or dropped.
 pub(super) struct Database {
     pub(super) jobs: Arc<Jobs>,
+    /// The exclusive queues that the sources of this broker own.
     pub(super) owners: Arc<LiveOwners>,
     path: PathBuf,
     worker: Arc<WorkerThread>,
@@ -81,9 +90,10 @@ impl Database {
         failure.explain(call.operation, &self.path)
     }
 
+    /// Like [`run`](Self::run), but returns the [`Failure`], for a caller that handles some of them.
     pub(super) async fn try_run<T: Send + 'static>(
         &self,
-        Call { access, limit, .. }: Call,
+        Call { access, timeout, .. }: Call,
         mut work: impl FnMut(&mut Transaction<'_>) -> Outcome<T> + Send + 'static,
     ) -> Outcome<T> {
         let may_revive = matches!(access, Access::Write | Access::Durable) && !self.owners.is_empty();
@@ -91,33 +101,34 @@ impl Database {
         let work = move |transaction: &mut Transaction<'_>| {
             // No publish, fetch, renewal or sweep may take a queue of this broker's own sources for expired.
             if let Some(owners) = &owners {
-                queues::revive(transaction, owners)?;
+                revive(transaction, owners)?;
             }
             work(transaction)
         };
         let (reply, mut result) = oneshot::channel();
         let work = Box::new(Replying { work, output: None, reply });
-        let ticket = self.jobs.push(access, work).ok_or(Failure::Closed)?;
-        let mut waiting = Waiting { jobs: &self.jobs, ticket: Some(ticket) };
-        let (mut left, mut has_started) = (limit, false);
+        let id = self.jobs.push(access, work).ok_or(Failure::Closed)?;
+        let mut waiting = Waiting { jobs: &self.jobs, id: Some(id) };
+        let (mut left, mut has_started) = (timeout, false);
         loop {
             if let Some(result) = within(&SystemClock, left, &mut result).await {
-                waiting.ticket = None;
+                waiting.id = None;
                 return result.map_or(Err(Failure::Closed), |(outcome, _)| outcome);
             }
-            // The limit counts from the last commit, so a burst does not exceed it.
-            let end = self.jobs.committed_at().map(|at| after(at, limit));
+            // The timeout counts from the last commit, so a burst does not exceed it.
+            let end = self.jobs.committed_at().map(|at| after(at, timeout));
             left = end.map_or(Duration::ZERO, |end| end.saturating_duration_since(SystemClock.now()));
             if !left.is_zero() {
                 continue;
             }
-            if self.jobs.withdraw(ticket) {
-                return Err(Failure::Locked(limit));
+            if self.jobs.withdraw(id) {
+                return Err(Failure::Locked(timeout));
             }
+            // The job is running, and cannot be withdrawn. It gets one more timeout.
             if std::mem::replace(&mut has_started, true) {
-                return Err(Failure::Hanging(limit));
+                return Err(Failure::Hanging(timeout));
             }
-            left = limit;
+            left = timeout;
         }
     }
 
@@ -127,20 +138,21 @@ impl Database {
     }
 }
 
-/// A caller whose job may not have started.
+/// Withdraws a job that has not started if its caller is dropped.
 struct Waiting<'a> {
     jobs: &'a Jobs,
-    ticket: Option<Ticket>,
+    id: Option<JobId>,
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        if let Some(ticket) = self.ticket {
-            self.jobs.withdraw(ticket);
+        if let Some(id) = self.id {
+            self.jobs.withdraw(id);
         }
     }
 }
 
+/// A closure as a job. It keeps the output until the transaction has ended, so that no uncommitted result is reported.
 struct Replying<F, T> {
     work: F,
     output: Option<Outcome<T>>,
@@ -162,6 +174,18 @@ impl<T: Send, F: FnMut(&mut Transaction<'_>) -> Outcome<T> + Send> Work for Repl
         // The caller may have left.
         let _ = reply.send((outcome.and_then(|()| output.unwrap_or(Err(Failure::Closed))), work));
     }
+}
+
+/// Renews the expired queues that still belong to these owners.
+fn revive(transaction: &Transaction<'_>, owners: &LiveOwners) -> Outcome<()> {
+    let mut select = transaction.prepare(EXPIRED_OWNERS)?;
+    let expired: Vec<String> =
+        select.query_map([transaction.now], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+    for ownership in expired.iter().filter_map(|owner| owners.get(owner)) {
+        transaction.execute(REVIVE, (&ownership.queue, transaction.now))?;
+        warn_of_revival(&ownership);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,38 +1,75 @@
-//! Fetches and settles the messages of one source.
+//! Implements [`Driver`]: fetches and settles the messages of one source.
+//!
+//! [`SqliteDriver`] is the async half. It sends jobs to the worker thread, where the methods of [`Source`] run in a
+//! transaction. A job can run twice, if a transaction that it shares is rolled back.
+//!
+//! A lease is a row in `windlass_leases`, with the random `delivery` of its fetch. A settlement takes effect only if
+//! that is still the one of its [`Token`], so a late one cannot touch a message that was delivered again.
 
 use std::sync::Arc;
-use std::time::{Instant, Duration};
+use std::time::{Duration, Instant};
 
-use uuid::Uuid;
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::Params;
-use tokio::sync::Notify;
 use rustc_hash::FxHashMap;
+use tokio::sync::Notify;
+use uuid::Uuid;
 
+use super::clock::millis;
 use super::database::{Call, Database};
-use super::errors::{Outcome, Failure};
-use super::worker::{Access, Jobs};
-use super::message::{Stored, Token, Mark, select_ready};
-use super::transaction::{Transaction, millis};
-use super::{checks, progress, retention, keyed, queues};
+use super::errors::{Failure, Outcome};
+use super::message::{Mark, Stored, Token, select_ready};
+use super::priorities::{self, select_urgent};
+use super::transaction::{Access, Transaction};
+use super::worker::Jobs;
+use super::{checks, keyed, progress, queues, retention};
+use crate::broker::backend::View;
+use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
+use crate::codec::queue::{missing, taken};
+use crate::drivers::shared::exclusive::Ownership;
 use crate::drivers::shared::progress::ProgressWriter;
 use crate::drivers::shared::retention::Retention;
 use crate::drivers::shared::retention::trimmer::Trimmer;
 use crate::engine::{Action, Check, Driver, Fetch, Findings, RetryStore, SourceFacts};
-use crate::error::{Result, Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::source::{Capabilities, Destination, Nack, Settlement, LastKeyFacts, json};
-use super::priorities::{self, select_urgent};
-use crate::broker::backend::View;
-use crate::clock::backoff::Backoff;
-use crate::codec::queue::{missing, taken};
-use crate::drivers::shared::exclusive::Ownership;
-
-
+use crate::source::{Capabilities, Destination, LastKeyFacts, Nack, Settlement, json};
 
 /// The number of messages for one job, which then holds the write lock for a few milliseconds.
 const LARGEST_JOB: usize = 1_000;
+
+/// The retry delays of messages whose handler called `claim` and succeeded, but did not commit the ack.
+const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));
+
+const READY: &str = select_ready!("due_at <= ?2");
+
+const URGENT: &str = select_urgent!("urgent.due_at <= ?2");
+
+const LEASE: &str =
+    "INSERT OR REPLACE INTO windlass_leases (number, delivery, ends_at, unsettled) VALUES (?1, ?2, ?3, ?4)";
+
+const EXTEND: &str = "UPDATE windlass_leases SET ends_at = ?3 WHERE number = ?1 AND delivery = ?2";
+
+const END_LEASE: &str = "DELETE FROM windlass_leases WHERE number = ?1 AND delivery = ?2";
+
+const DELETE: &str = "DELETE FROM windlass_messages WHERE number = ?1";
+
+/// A requeue within the lease does not count as an unsettled delivery. `?4` is the stored end of a lease that still holds.
+const REQUEUE: &str = "
+UPDATE windlass_leases SET delivery = NULL, ends_at = 0, unsettled = unsettled - (ends_at > ?3 OR ends_at IS ?4)
+WHERE number = ?1 AND delivery = ?2";
+
+/// Stores a [`Mark`], unless the row has it already. Each renewal repeats it, and SQLite would write the whole row
+/// again.
+const MARK: &str = "
+UPDATE windlass_messages SET attempt = ?2, properties = ?3
+WHERE number = ?1 AND (attempt IS NOT ?2 OR properties IS NOT ?3)";
+
+const MOVE: &str = "
+UPDATE windlass_messages
+SET queue = ?2, due_at = ?3 + ?4, delay = ?4, attempt = ?5, properties = CASE WHEN ?6 THEN properties ELSE ?7 END
+WHERE number = ?1";
 
 pub(super) struct SqliteDriver {
     database: Arc<Database>,
@@ -46,7 +83,7 @@ impl SqliteDriver {
         let source = Arc::new(source);
         let shared = (Arc::clone(database), Arc::clone(&source));
         let trimmer = Trimmer::new(limits, &source.queue, &source.dead_letters, move |trim| {
-            let ((database, source), call) = (shared.clone(), Call::of_source("trim", Access::Write));
+            let ((database, source), call) = (shared.clone(), Call::for_source("trim", Access::Write));
             async move {
                 database
                     .run(call, move |transaction| retention::trim(transaction, &source.dead_letters, trim))
@@ -86,7 +123,7 @@ impl Driver for SqliteDriver {
         let (source, delivery) =
             (Arc::clone(&self.source), (Uuid::new_v4().as_u64_pair().1 >> 2).cast_signed());
         let lease = move |transaction: &mut Transaction<'_>| source.lease(transaction, request, delivery);
-        let rows = self.database.run(Call::of_source("receive", Access::Write), lease).await?;
+        let rows = self.database.run(Call::for_source("receive", Access::Write), lease).await?;
         self.progress.note_fetch(rows.len());
         let convert = |stored: Stored| {
             let token = Token::new(&stored, delivery);
@@ -102,7 +139,7 @@ impl Driver for SqliteDriver {
                 part.iter().map(|(token, action)| (token.clone(), Change::new(token, action))),
             );
             let source = Arc::clone(&self.source);
-            let settled = self.database.run(Call::of_source("settle", Access::Write), move |transaction| {
+            let settled = self.database.run(Call::for_source("settle", Access::Write), move |transaction| {
                 let settle = |(token, change): &(Token, Result<Change>)| match change {
                     Ok(change) => source.settle(transaction, token, change),
                     Err(error) => Ok(Err(error.clone())),
@@ -131,7 +168,7 @@ impl Driver for SqliteDriver {
 
     fn note_settlement(&self, token: &Token, _: u32, settlement: &Settlement) {
         if matches!(settlement, Settlement::Nack(Nack::DeadLetter { .. })) {
-            token.give_up();
+            token.note_dead_letter();
         }
     }
 
@@ -146,9 +183,18 @@ impl Driver for SqliteDriver {
     async fn check(&self, check: Check) -> Result<Findings> {
         let source = Arc::clone(&self.source);
         // Takes the write lock, so that a source on a read-only file fails when it opens.
-        let call = if check.is_first { Call::new } else { Call::of_source }(check.operation, Access::Write);
-        let findings =
-            self.database.run(call, move |transaction| checks::check(transaction, &source, check)).await?;
+        let call = if check.is_first { Call::new } else { Call::for_source }(check.operation, Access::Write);
+        let findings = self.database.run(call, move |transaction| {
+            source.check_queue(transaction, check.operation)?;
+            checks::check(
+                transaction,
+                &source.queue,
+                &source.dead_letters,
+                source.creates_dead_letters,
+                check,
+            )
+        });
+        let findings = findings.await?;
         self.trimmer.wake();
         Ok(findings)
     }
@@ -158,47 +204,6 @@ impl Driver for SqliteDriver {
         self.trimmer.close().await;
         Ok(())
     }
-}
-
-// JOINED: Leases and settles the messages of one source. Runs on the thread of the worker.
-
-/// The delays of messages whose handler succeeded and did not commit.
-const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));
-
-const READY: &str = select_ready!("due_at <= ?2");
-const URGENT: &str = select_urgent!("urgent.due_at <= ?2");
-const LEASE: &str =
-    "INSERT OR REPLACE INTO windlass_leases (number, delivery, ends_at, unsettled) VALUES (?1, ?2, ?3, ?4)";
-const EXTEND: &str = "UPDATE windlass_leases SET ends_at = ?3 WHERE number = ?1 AND delivery = ?2";
-const END_LEASE: &str = "DELETE FROM windlass_leases WHERE number = ?1 AND delivery = ?2";
-const DELETE: &str = "DELETE FROM windlass_messages WHERE number = ?1";
-
-/// A requeue within the lease does not count as an unsettled delivery. `?4` is the stored end of a lease that still holds.
-const REQUEUE: &str = "
-UPDATE windlass_leases SET delivery = NULL, ends_at = 0, unsettled = unsettled - (ends_at > ?3 OR ends_at IS ?4)
-WHERE number = ?1 AND delivery = ?2";
-
-/// Each renewal repeats the mark, and SQLite would write the whole row again.
-const MARK: &str = "
-UPDATE windlass_messages SET attempt = ?2, properties = ?3
-WHERE number = ?1 AND (attempt IS NOT ?2 OR properties IS NOT ?3)";
-
-const MOVE: &str = "
-UPDATE windlass_messages
-SET queue = ?2, due_at = ?3 + ?4, delay = ?4, attempt = ?5, properties = CASE WHEN ?6 THEN properties ELSE ?7 END
-WHERE number = ?1";
-
-/// The part of a driver that its jobs use.
-pub(super) struct Source {
-    pub(super) queue: String,
-    pub(super) dead_letters: String,
-    /// False if the user has chosen the dead-letter queue.
-    pub(super) creates_dead_letters: bool,
-    is_owner: bool,
-    pub(super) lease: Duration,
-    pub(super) woken: Arc<Notify>,
-    pub(super) keys: LastKeyFacts,
-    in_flight: Mutex<InFlight>,
 }
 
 /// The messages that one fetch has leased so far.
@@ -217,7 +222,7 @@ impl Batch {
 }
 
 /// An action in the form in which the worker carries it out.
-pub(super) enum Change {
+enum Change {
     Remove,
     Requeue(Option<Mark>),
     Extend(Option<Mark>),
@@ -235,7 +240,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    pub(super) fn new(token: &Token, action: &Action) -> Result<Self> {
+    fn new(token: &Token, action: &Action) -> Result<Self> {
         Ok(match action {
             Action::Remove if token.needs_commit() => Self::RetryUncommitted,
             Action::Remove => Self::Remove,
@@ -248,6 +253,21 @@ impl Change {
             Action::DeadLetter(message) => Self::DeadLetter { properties: json::write(message)? },
         })
     }
+}
+
+/// The part of a driver that its jobs use.
+pub(super) struct Source {
+    queue: String,
+    dead_letters: String,
+    /// False if the user has chosen the dead-letter queue.
+    creates_dead_letters: bool,
+    /// True for the source of an exclusive queue.
+    is_owner: bool,
+    lease: Duration,
+    /// Notified by the worker when a fetch may find a message.
+    woken: Arc<Notify>,
+    keys: LastKeyFacts,
+    in_flight: Mutex<InFlight>,
 }
 
 impl Source {
@@ -303,11 +323,7 @@ impl Source {
     }
 
     /// Fails if the queue is missing, or belongs to another source.
-    pub(super) fn check_queue(
-        &self,
-        transaction: &mut Transaction<'_>,
-        operation: &'static str,
-    ) -> Outcome<()> {
+    fn check_queue(&self, transaction: &mut Transaction<'_>, operation: &'static str) -> Outcome<()> {
         if !self.is_owner && transaction.has_owner(&self.queue)? {
             // An open source goes on when its queue is back.
             return Err(Failure::Rejected(taken(operation, &self.queue).with_transient(operation != "open")));
@@ -316,7 +332,7 @@ impl Source {
     }
 
     /// Leases the first ready messages, by priority. If there are none, the worker wakes this source when there may be one.
-    pub(super) fn lease(
+    fn lease(
         &self,
         transaction: &mut Transaction<'_>,
         request: Fetch,
@@ -324,7 +340,7 @@ impl Source {
     ) -> Outcome<Vec<Stored>> {
         let (queue, now) = (&*self.queue, transaction.now);
         self.check_queue(transaction, "receive")?;
-        transaction.follow_clock(queue)?;
+        transaction.repair_times_once(queue)?;
         let (keys, may_fetch) = keyed::promote(transaction, queue)?;
         self.keys.set(keys);
         if !may_fetch {
@@ -386,7 +402,8 @@ impl Source {
         Ok(())
     }
 
-    pub(super) fn settle(
+    /// Carries out one change. The outer error fails the transaction, and the inner one only this settlement.
+    fn settle(
         &self,
         transaction: &mut Transaction<'_>,
         token: &Token,
@@ -419,12 +436,12 @@ impl Source {
         if !matches!(change, Change::Extend(_)) {
             self.in_flight().remove(number);
             if self.keys.get().max_per_key.is_some() {
-                transaction.waiters.expect(&self.queue, now);
+                transaction.waiters.wake_at(&self.queue, now);
             }
         }
         let mut move_to = |queue: &str, delay, attempt: u32, properties: Option<&Option<String>>| {
             let (delay, keeps_properties) = (millis(delay), properties.is_none());
-            transaction.waiters.expect(queue, now + delay);
+            transaction.waiters.wake_at(queue, now + delay);
             transaction.execute(MOVE, (number, queue, now, delay, attempt, keeps_properties, properties))
         };
         match change {
@@ -446,21 +463,25 @@ impl Source {
                             `windlass_ack` in your transaction, and commit before the handler returns";
                 return Ok(Err(stale().with_message(text)));
             }
-            Change::Requeue(_) => transaction.waiters.expect(&self.queue, now),
+            Change::Requeue(_) => transaction.waiters.wake_at(&self.queue, now),
             Change::Remove => _ = transaction.execute(DELETE, [number])?,
         }
         Ok(Ok(()))
     }
 }
 
+#[derive(Clone, Copy)]
+struct Lease {
+    delivery: i64,
+    /// The `ends_at` that this source has written. Another value shows that an operator has ended the lease.
+    stored_end: i64,
+    end: Instant,
+}
 
-
-
-// JOINED: Remembers the leases of one source, so that it does not take its own running messages again.
-// JOINED:
-// JOINED: The file has their ends by the wall clock, which jumps when a laptop wakes up. Renewals follow the monotonic clock.
-
-pub(super) struct InFlight {
+/// The leases of one source, so that it does not take its own running messages again.
+///
+/// The file has their ends by the wall clock, which jumps when a laptop wakes up. Renewals follow the monotonic clock.
+struct InFlight {
     jobs: Arc<Jobs>,
     length: Duration,
     /// The leases by the numbers of their messages.
@@ -468,36 +489,28 @@ pub(super) struct InFlight {
     next_cleanup: Option<Instant>,
 }
 
-#[derive(Clone, Copy)]
-pub(super) struct Lease {
-    pub(super) delivery: i64,
-    /// The `ends_at` that this source has written. Another value shows that an operator has ended the lease.
-    pub(super) stored_end: i64,
-    pub(super) end: Instant,
-}
-
 impl InFlight {
-    pub(super) fn new(jobs: Arc<Jobs>, length: Duration) -> Self {
+    fn new(jobs: Arc<Jobs>, length: Duration) -> Self {
         Self { jobs, length, leases: FxHashMap::default(), next_cleanup: None }
     }
 
-    pub(super) fn insert(&mut self, number: i64, lease: Lease) {
+    fn insert(&mut self, number: i64, lease: Lease) {
         self.leases.insert(number, lease);
     }
 
-    pub(super) fn remove(&mut self, number: i64) {
+    fn remove(&mut self, number: i64) {
         self.leases.remove(&number);
     }
 
     /// Returns the lease of a message with its real end, unless that has passed.
-    pub(super) fn get(&self, number: i64, now: Instant) -> Option<Lease> {
+    fn get(&self, number: i64, now: Instant) -> Option<Lease> {
         let lease = self.leases.get(&number)?;
         let end = self.jobs.lock_waits().prolong(lease.end, self.length);
         (now < end).then_some(Lease { end, ..*lease })
     }
 
     /// Forgets the leases that have ended without a settlement.
-    pub(super) fn clean_up(&mut self, now: Instant) {
+    fn clean_up(&mut self, now: Instant) {
         if self.next_cleanup.is_none_or(|due| due <= now) {
             self.next_cleanup = Some(after(now, self.length));
             let waits = self.jobs.lock_waits();
@@ -505,6 +518,3 @@ impl InFlight {
         }
     }
 }
-
-
-

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use rusqlite::ErrorCode;
 
-use super::schema::VERSION;
+use super::VERSION;
 use crate::codec::queue::missing;
 use crate::error::{Error, ErrorKind, Fix};
 
+/// The result of work on the worker thread.
 pub(super) type Outcome<T> = Result<T, Failure>;
 
-/// A failure that can end the calls of several operations.
+/// A failure on the worker thread. It can end all jobs of a transaction, so it names no operation until
+/// [`explain`](Self::explain) turns it into an error for one caller.
 #[derive(Clone, Debug)]
 pub(super) enum Failure {
     /// The work has found this error before it changed anything, so its transaction can go on.

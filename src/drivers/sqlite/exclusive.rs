@@ -1,18 +1,19 @@
-//! Stores the owners of exclusive queues.
+//! Stores the owners of exclusive queues, in the columns of `windlass_queues`.
+//!
+//! An owner keeps its queue by renewing `expires_at`. The queue of a crashed owner expires, and the next sweep deletes
+//! it in steps. `drivers::shared::exclusive` decides when to call these methods.
 
 use std::sync::Arc;
 
 use rusqlite::OptionalExtension;
 
+use super::clock::millis;
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::worker::Access;
-use super::transaction::{Transaction, millis};
-use super::{clock, schema, queues};
+use super::transaction::{Access, Transaction, repair_owner_times};
+use super::{queues, schema};
 use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::Result;
-
-
 
 const ACQUIRE: &str = "INSERT OR IGNORE INTO windlass_queues (name, owner, lease, expires_at, topic) VALUES (?1, ?2, ?3, ?4 + ?3, ?5)";
 const RENEW: &str =
@@ -31,12 +32,12 @@ fn renew(transaction: &Transaction<'_>, Ownership { queue, owner, lease, .. }: &
 
 impl Registry for SqliteRegistry {
     async fn acquire(&self, ownership: &Ownership) -> Result<bool> {
-        let call = Call::of_source(ownership.operation(), Access::Create);
+        let call = Call::for_source(ownership.operation(), Access::Create);
         let wanted = ownership.clone();
         let acquired = self.0.run(call, move |transaction| {
             let Ownership { queue, topic, owner, lease } = &wanted;
             schema::apply(transaction.connection)?;
-            clock::follow_for_owners(transaction)?;
+            repair_owner_times(transaction)?;
             queues::delete_if_expired(transaction, queue)?;
             transaction.execute(ACQUIRE, (queue, owner, millis(*lease), transaction.now, topic))?;
             renew(transaction, &wanted)
@@ -45,7 +46,7 @@ impl Registry for SqliteRegistry {
     }
 
     async fn renew(&self, ownership: &Ownership) -> Result<bool> {
-        let call = Call::of_source("renew", Access::Write);
+        let call = Call::for_source("renew", Access::Write);
         let held = ownership.clone();
         let renewed = self.0.run_if_created(call, move |transaction| renew(transaction, &held)).await?;
         let is_owner = renewed == Some(true);
@@ -54,7 +55,7 @@ impl Registry for SqliteRegistry {
     }
 
     async fn is_owner(&self, Ownership { queue, owner, .. }: &Ownership) -> Result<bool> {
-        let (call, queue, owner) = (Call::of_source("receive", Access::Read), queue.clone(), owner.clone());
+        let (call, queue, owner) = (Call::for_source("receive", Access::Read), queue.clone(), owner.clone());
         self.0
             .run(call, move |transaction| {
                 Ok(transaction.prepare(IS_OWNER)?.exists((&queue, &owner, transaction.now))?)
@@ -65,7 +66,7 @@ impl Registry for SqliteRegistry {
     /// The queue expires first, so that its name is free while its messages are deleted.
     async fn release(&self, ownership: &Ownership) -> Result<()> {
         self.0.owners.set(ownership, false);
-        let call = Call::of_source("close", Access::Write);
+        let call = Call::for_source("close", Access::Write);
         let Ownership { queue, owner, .. } = ownership.clone();
         let released = self.0.run_if_created(call, move |transaction| {
             let is_owner = transaction.execute(EXPIRE, (&queue, &owner))? > 0;
@@ -76,7 +77,7 @@ impl Registry for SqliteRegistry {
 
     async fn remove_expired(&self) -> Result<()> {
         let step = |transaction: &mut Transaction<'_>| {
-            clock::follow_for_owners(transaction)?;
+            repair_owner_times(transaction)?;
             let expired =
                 transaction.prepare(EXPIRED)?.query_row([transaction.now], |row| row.get::<_, String>(0));
             let Some(queue) = expired.optional()? else { return Ok(None) };

@@ -1,31 +1,29 @@
-//! Creates, converts and counts keyed queues. `keyed/schema.sql` has the design.
-
+//! Creates, converts and counts keyed queues, and promotes their messages. `keyed/schema.sql` has the design.
+//!
+//! A message with a key is *parked* until its key has a free slot: its times are [`PARKING`] too large, so no fetch
+//! sees it. The column `turn` is 0 for a message that has such a slot (it "has its turn"), 1 for one in the *line* of
+//! those that wait, and 2 for a delayed one that has not joined the line yet.
+//!
+//! Triggers add a row to `windlass_notes` for each change to a key. Each fetch calls [`promote`], which reads these
+//! notes and unparks the next messages of their keys.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use rusqlite::{Connection, OptionalExtension, Row};
 use rusqlite::types::Value;
+use rusqlite::{Connection, OptionalExtension, Row};
 
+use super::clock::{PARKING, TOLERANCE_MS};
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
-use super::worker::Access;
-use super::transaction::Transaction;
-use super::{schema, queues};
+use super::schema::{self, expand};
+use super::transaction::{Access, Transaction};
+use super::{priorities, queues};
 use crate::broker::backend::{KeyCounts, RetryingKey};
 use crate::codec::queue::{dead_letter_queue, taken};
 use crate::drivers::shared::escaping;
 use crate::error::Result;
-use crate::drivers::sqlite::errors::Outcome;
-use crate::drivers::sqlite::transaction::Transaction;
-use crate::drivers::sqlite::clock::TOLERANCE_MS;
-use crate::drivers::sqlite::priorities;
 use crate::source::KeyFacts;
-
-
-
-/// The milliseconds by which the times of a parked message are too large: 5,000 years.
-pub(super) const PARKING: i64 = 157_680_000_000_000;
 
 const SETTINGS: &str = "SELECT max_per_key, converting FROM windlass_queues WHERE name = ?1";
 
@@ -58,11 +56,84 @@ pub(super) static INSERT_PARKED: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
+const NEXT_BOOKMARK: &str = "SELECT min(number) - 1 FROM (SELECT number FROM windlass_messages WHERE number <= ?1 ORDER BY number DESC LIMIT 2000)";
+
+/// Goes backwards, so that consumers of earlier versions still take the oldest messages meanwhile. A message in flight is
+/// parked, too, and keeps its lease. So it waits for its turn if it returns.
+const PARK: &str = "
+UPDATE windlass_messages NOT INDEXED SET
+    message_key = {KEY}, turn = 1 + (turn IS NULL AND stored_at IS NULL AND attempt = 1 AND delay > 0),
+    stored_at = coalesce(stored_at, due_at - delay), due_at = due_at + {PARKING}, delay = delay + {PARKING}
+WHERE number > ?2 AND number <= ?3 AND queue = ?1 AND coalesce(turn, 0) = 0 AND {KEY} IS NOT NULL";
+
+/// For the messages that have their turn, each of which stays ahead of its line, and then for the parked ones.
+const UNPARK: [&str; 2] = [
+    "UPDATE windlass_messages SET message_key = NULL, turn = NULL, due_at = min(due_at, coalesce((
+        SELECT due_at - {PARKING} FROM windlass_messages AS next INDEXED BY windlass_messages_turn
+        WHERE queue = ?1 AND message_key = windlass_messages.message_key AND turn < 2 AND turn = 1 ORDER BY number LIMIT 1
+    ), due_at)) WHERE number IN (
+        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at < {PARKING} AND turn = 0 LIMIT 2000
+    )",
+    "UPDATE windlass_messages SET message_key = NULL, turn = NULL, due_at = due_at - {PARKING}, delay = delay - {PARKING}
+    WHERE number IN (
+        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
+        WHERE queue = ?1 AND due_at >= {PARKING} AND turn > 0 ORDER BY due_at LIMIT 2000
+    )",
+];
+
+/// The number of keys that a fetch looks at. It is twice as many as the notes that a fetch can cause.
+const MAX_KEYS: usize = 2_000;
+
+const NOTES: &str = "
+SELECT due_at, number, message_key FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2 ORDER BY due_at, number";
+
+/// The parked messages with the priority `?3` that are due, in the form of notes.
+const URGENT: &str = "
+SELECT urgent.due_at, number, message_key FROM windlass_priorities AS urgent INDEXED BY windlass_priorities_due
+CROSS JOIN windlass_messages NOT INDEXED USING (number)
+WHERE urgent.queue = ?1 AND priority = ?3 AND urgent.due_at BETWEEN ?4 AND ?2 + ?4
+ORDER BY urgent.due_at, urgent.number";
+
+const DELETE_NOTES: &str = "DELETE FROM windlass_notes WHERE queue = ?1 AND (due_at, number) <= (?2, ?3)";
+
+const FIRST_NOTE: &str = "SELECT due_at FROM windlass_notes WHERE queue = ?1 ORDER BY due_at, number LIMIT 1";
+
+/// Only the note of a delayed message belongs in the future. Any other shows that the clock was set back.
+const FOLLOW_CLOCK: &str = "
+UPDATE OR REPLACE windlass_notes SET due_at = ?2 WHERE queue = ?1 AND (due_at, number) IN (
+    SELECT due_at, number FROM (
+        SELECT due_at, number FROM windlass_notes WHERE queue = ?1 AND due_at > ?2 + ?3 ORDER BY due_at LIMIT 32
+    ) AS note WHERE NOT EXISTS (SELECT 1 FROM windlass_messages WHERE number = note.number AND turn = 2)
+)";
+
+/// The messages that have their turn, and then the line.
+const LINE: &str = "
+SELECT turn, due_at, number FROM windlass_messages INDEXED BY windlass_messages_turn
+WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn < 2 ORDER BY turn, number";
+
+const JOINING: &str = "
+SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_later
+WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn = 2 AND due_at <= ?3 ORDER BY due_at, number";
+
+/// At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
+///
+/// SQLite writes a whole row again, body and all, unless its size stays the same. The two times lose 10 bytes here, so the JSON
+/// of a large message gains as many spaces.
+const PROMOTE: &str = "
+UPDATE windlass_messages SET
+    turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END),
+    properties = CASE
+        WHEN length(body) > 8000 AND delay = ?3 AND typeof(properties) = 'text' THEN properties || printf('%10s', '')
+        ELSE properties
+    END
+WHERE number = ?1";
+
 /// The kind of a queue.
 #[derive(Clone, Copy)]
 pub(super) struct Settings {
     pub(super) max_per_key: Option<u32>,
-    /// The bookmark of a conversion.
+    /// `Some` during a conversion: the number of the message at which its next step goes on, downwards.
     pub(super) converting: Option<i64>,
 }
 
@@ -77,19 +148,6 @@ impl Settings {
     }
 }
 
-/// Fills in the parts that several statements share.
-pub(super) fn expand(script: &str) -> String {
-    let replaced_by = |turn| include_str!("keyed/replaced.sql").replace("{TURN}", turn);
-    script
-        .replace("{NOW}", "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)")
-        .replace("{REPLACED}", &replaced_by("1"))
-        .replace("{REPLACED_BY_DELAYED}", &replaced_by("2"))
-        .replace("{DELAYED_AND_REPLACED}", include_str!("keyed/replaced_delayed.sql"))
-        .replace("{IS_LATEST}", include_str!("keyed/is_latest.sql"))
-        .replace("{KEY}", include_str!("keyed/key.sql"))
-        .replace("{PARKING}", &PARKING.to_string())
-}
-
 /// Adds the tables and triggers for keyed queues.
 fn prepare(transaction: &Transaction<'_>, operation: &'static str, queue: &str) -> Outcome<()> {
     if transaction.has_owner(queue)? {
@@ -99,6 +157,7 @@ fn prepare(transaction: &Transaction<'_>, operation: &'static str, queue: &str) 
     schema::apply(transaction.connection)
 }
 
+/// Creates a keyed queue and its dead-letter queue. Returns the limit that the queue has, which differs if it existed.
 pub(super) async fn create(database: &Database, queue: &str, max_per_key: u32) -> Result<Option<u32>> {
     const OPERATION: &str = "create keyed queue";
     let queue = queue.to_owned();
@@ -123,7 +182,7 @@ pub(super) async fn convert(database: &Database, queue: &str, max_per_key: Optio
         if Settings::read(transaction.connection, &name)?.max_per_key != max_per_key {
             prepare(transaction, CALL.operation, &name)?;
             transaction.execute(SET_LIMIT, (&name, max_per_key, i64::MAX))?;
-            transaction.waiters.expect(&name, transaction.now);
+            transaction.waiters.wake_at(&name, transaction.now);
         }
         Ok(())
     });
@@ -178,35 +237,9 @@ fn retrying(transaction: &Transaction<'_>, queue: &str) -> Outcome<Option<Retryi
     Ok(found.optional()?)
 }
 
-// JOINED: Parks or unparks the backlog of a queue in short steps. Each fetch takes one, too, so any consumer finishes a conversion.
-
-const NEXT_BOOKMARK: &str = "SELECT min(number) - 1 FROM (SELECT number FROM windlass_messages WHERE number <= ?1 ORDER BY number DESC LIMIT 2000)";
-
-/// Goes backwards, so that consumers of earlier versions still take the oldest messages meanwhile. A message in flight is
-/// parked, too, and keeps its lease. So it waits for its turn if it returns.
-const PARK: &str = "
-UPDATE windlass_messages NOT INDEXED SET
-    message_key = {KEY}, turn = 1 + (turn IS NULL AND stored_at IS NULL AND attempt = 1 AND delay > 0),
-    stored_at = coalesce(stored_at, due_at - delay), due_at = due_at + {PARKING}, delay = delay + {PARKING}
-WHERE number > ?2 AND number <= ?3 AND queue = ?1 AND coalesce(turn, 0) = 0 AND {KEY} IS NOT NULL";
-
-/// For the messages that have their turn, each of which stays ahead of its line, and then for the parked ones.
-const UNPARK: [&str; 2] = [
-    "UPDATE windlass_messages SET message_key = NULL, turn = NULL, due_at = min(due_at, coalesce((
-        SELECT due_at - {PARKING} FROM windlass_messages AS next INDEXED BY windlass_messages_turn
-        WHERE queue = ?1 AND message_key = windlass_messages.message_key AND turn < 2 AND turn = 1 ORDER BY number LIMIT 1
-    ), due_at)) WHERE number IN (
-        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
-        WHERE queue = ?1 AND due_at < {PARKING} AND turn = 0 LIMIT 2000
-    )",
-    "UPDATE windlass_messages SET message_key = NULL, turn = NULL, due_at = due_at - {PARKING}, delay = delay - {PARKING}
-    WHERE number IN (
-        SELECT number FROM windlass_messages INDEXED BY windlass_messages_due
-        WHERE queue = ?1 AND due_at >= {PARKING} AND turn > 0 ORDER BY due_at LIMIT 2000
-    )",
-];
-
-/// Takes one step. Returns false if no conversion is left.
+/// Parks or unparks a part of the backlog. Returns false if no conversion is left.
+///
+/// Each fetch takes a step, too, so any consumer finishes a conversion that was interrupted.
 fn conversion_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
     let Settings { max_per_key, converting: Some(bookmark) } = Settings::read(transaction.connection, queue)?
     else {
@@ -239,65 +272,11 @@ fn unpark(transaction: &Transaction<'_>, queue: &str, bookmark: i64) -> Outcome<
     Ok(None)
 }
 
-
-
-
-// JOINED: Gives the free turns of the noted keys to their next messages.
-
-/// The number of keys that a fetch looks at. It is twice as many as the notes that a fetch can cause.
-const MAX_KEYS: usize = 2_000;
-
-const NOTES: &str = "
-SELECT due_at, number, message_key FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2 ORDER BY due_at, number";
-
-/// The parked messages with the priority `?3` that are due, in the form of notes.
-const URGENT: &str = "
-SELECT urgent.due_at, number, message_key FROM windlass_priorities AS urgent INDEXED BY windlass_priorities_due
-CROSS JOIN windlass_messages NOT INDEXED USING (number)
-WHERE urgent.queue = ?1 AND priority = ?3 AND urgent.due_at BETWEEN ?4 AND ?2 + ?4
-ORDER BY urgent.due_at, urgent.number";
-
-const DELETE_NOTES: &str = "DELETE FROM windlass_notes WHERE queue = ?1 AND (due_at, number) <= (?2, ?3)";
-const FIRST_NOTE: &str = "SELECT due_at FROM windlass_notes WHERE queue = ?1 ORDER BY due_at, number LIMIT 1";
-
-/// Only the note of a delayed message belongs in the future. Any other shows that the clock was set back.
-const FOLLOW_CLOCK: &str = "
-UPDATE OR REPLACE windlass_notes SET due_at = ?2 WHERE queue = ?1 AND (due_at, number) IN (
-    SELECT due_at, number FROM (
-        SELECT due_at, number FROM windlass_notes WHERE queue = ?1 AND due_at > ?2 + ?3 ORDER BY due_at LIMIT 32
-    ) AS note WHERE NOT EXISTS (SELECT 1 FROM windlass_messages WHERE number = note.number AND turn = 2)
-)";
-
-/// The messages that have their turn, and then the line.
-const LINE: &str = "
-SELECT turn, due_at, number FROM windlass_messages INDEXED BY windlass_messages_turn
-WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn < 2 ORDER BY turn, number";
-
-const JOINING: &str = "
-SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_later
-WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn = 2 AND due_at <= ?3 ORDER BY due_at, number";
-
-/// At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
-///
-/// SQLite writes a whole row again, body and all, unless its size stays the same. The two times lose 10 bytes here, so the JSON
-/// of a large message gains as many spaces.
-const PROMOTE: &str = "
-UPDATE windlass_messages SET
-    turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END),
-    properties = CASE
-        WHEN length(body) > 8000 AND delay = ?3 AND typeof(properties) = 'text' THEN properties || printf('%10s', '')
-        ELSE properties
-    END
-WHERE number = ?1";
-
 /// The time and the number of a message, and its key.
 type Note = (i64, i64, Value);
 
 /// Prepares a fetch. Returns the facts about the keys, and false if the fetch must wait for a conversion.
-pub(super) fn promote(
-    transaction: &mut Transaction<'_>,
-    queue: &str,
-) -> Outcome<(KeyFacts, bool)> {
+pub(super) fn promote(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<(KeyFacts, bool)> {
     let Settings { max_per_key, converting } = Settings::read(transaction.connection, queue)?;
     let is_converting = converting.is_some() && conversion_step(transaction, queue)?;
     let Some(limit) = max_per_key.filter(|_| !is_converting) else {
@@ -380,6 +359,3 @@ pub(super) fn next_due(connection: &Connection, queue: &str) -> Outcome<Option<i
         _ => connection.prepare_cached(FIRST_NOTE)?.query_row([queue], |row| row.get(0)).optional()?,
     })
 }
-
-
-

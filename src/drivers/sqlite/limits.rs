@@ -1,4 +1,6 @@
-//! Stores shared rate limits, each in up to four rows.
+//! Stores shared rate limits, each in up to four rows of `windlass_limits`, which [`Schedule::rows`] names.
+//!
+//! Each row keeps one field of the [`Schedule`] in the column `last_slot`. Times are microseconds since the Unix epoch.
 
 use std::time::UNIX_EPOCH;
 
@@ -6,24 +8,22 @@ use rusqlite::OptionalExtension;
 
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::worker::Access;
 use super::schema;
-use super::transaction::Transaction;
+use super::transaction::{Access, Transaction};
 use crate::broker::backend::{Grant, Pause, Reservation, Schedule};
 use crate::clock::{Clock, SystemClock};
 use crate::error::Result;
 
-
-
 const READ: &str = "SELECT last_slot FROM windlass_limits WHERE name = ?1";
 const WRITE: &str = "INSERT OR REPLACE INTO windlass_limits VALUES (?1, ?2)";
 
+/// Reserves calls. A request for no calls opens the limit, so only that one creates missing tables.
 pub(super) async fn reserve(database: &Database, name: &str, request: Reservation) -> Result<Grant> {
     if request.calls == 0 {
         create_tables(database).await?;
     }
     let rows = Schedule::rows(name);
-    let granted = database.run(Call::of_source(Reservation::OPERATION, Access::Write), move |transaction| {
+    let granted = database.run(Call::for_source(Reservation::OPERATION, Access::Write), move |transaction| {
         update(transaction, &rows, |schedule, now| request.apply(schedule, now))
     });
     granted.await
@@ -31,9 +31,9 @@ pub(super) async fn reserve(database: &Database, name: &str, request: Reservatio
 
 /// Looks for the tables first, because creating them waits for the disk, and a program may open a limit for each message.
 async fn create_tables(database: &Database) -> Result<()> {
-    let exists = database.run_if_created(Call::of_source(Reservation::OPERATION, Access::Read), |_| Ok(()));
+    let exists = database.run_if_created(Call::for_source(Reservation::OPERATION, Access::Read), |_| Ok(()));
     if exists.await?.is_none() {
-        let call = Call::of_source(Reservation::OPERATION, Access::Create);
+        let call = Call::for_source(Reservation::OPERATION, Access::Create);
         database.run(call, |transaction| schema::apply(transaction.connection)).await?;
     }
     Ok(())
@@ -42,7 +42,7 @@ async fn create_tables(database: &Database) -> Result<()> {
 pub(super) async fn pause(database: &Database, name: &str, request: Pause) -> Result<i64> {
     let rows = Schedule::rows(name);
     let access = if matches!(request, Pause::Read) { Access::Read } else { Access::Durable };
-    let left = database.run(Call::of_source(Reservation::OPERATION, access), move |transaction| {
+    let left = database.run(Call::for_source(Reservation::OPERATION, access), move |transaction| {
         update(transaction, &rows, |schedule, now| request.apply(&mut schedule.paused_until, now))
     });
     left.await

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::clock::after;
 
+/// The recent waits of the worker for the write lock. The worker records them, and sources read them to judge their
+/// leases.
 #[derive(Default)]
 pub(super) struct LockWaits {
     /// The first failed try since the worker last had the lock.

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use rusqlite::Row;
 use rusqlite::types::ValueRef;
 
+use super::clock::PARKING;
 use super::errors::Outcome;
-use super::keyed::PARKING;
 use crate::drivers::shared::escaping;
 use crate::error::Result;
 use crate::message::Message;
@@ -34,23 +34,26 @@ pub(super) use select_ready;
 /// Identifies one delivery of a row.
 #[derive(Clone)]
 pub(super) struct Token {
+    /// The primary key of the row.
     pub(super) number: i64,
+    /// The random id of the fetch. If the lease has another one, this delivery is stale.
     pub(super) delivery: i64,
     pub(super) attempt: u32,
-    notes: Arc<Notes>,
+    state: Arc<TokenState>,
 }
 
 /// The state that the clones of a token share.
 #[derive(Default)]
-struct Notes {
+struct TokenState {
     /// True if the handler may ack the message in its own transaction. An ack of the driver must then never delete it.
     claimed: AtomicBool,
     /// True after the nack for a dead letter. Removing the message then discards it, and is no ack.
-    is_given_up: AtomicBool,
+    is_dead_lettered: AtomicBool,
     mark: Mutex<Option<Result<Mark>>>,
 }
 
-/// The columns that a requeue or a renewal changes.
+/// The attempt and the headers of a retry that waits in this process. The next requeue or lease renewal writes them to
+/// the row, so that they survive a crash.
 #[derive(Clone)]
 pub(super) struct Mark {
     pub(super) attempt: u32,
@@ -59,34 +62,34 @@ pub(super) struct Mark {
 
 impl Token {
     pub(super) fn new(stored: &Stored, delivery: i64) -> Self {
-        Self { number: stored.number, delivery, attempt: stored.attempt, notes: Arc::default() }
+        Self { number: stored.number, delivery, attempt: stored.attempt, state: Arc::default() }
     }
 
     pub(super) fn set_mark(&self, marked: &Message) {
         let (attempt, properties) = (marked.attempt(), json::write(&marked.with_error_header()));
-        *self.notes.mark.lock() = Some(properties.map(|properties| Mark { attempt, properties }));
+        *self.state.mark.lock() = Some(properties.map(|properties| Mark { attempt, properties }));
     }
 
     pub(super) fn mark(&self) -> Result<Option<Mark>> {
-        self.notes.mark.lock().clone().transpose()
+        self.state.mark.lock().clone().transpose()
     }
 
     pub(super) fn is_claimed(&self) -> bool {
-        self.notes.claimed.load(Ordering::Relaxed)
+        self.state.claimed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn give_up(&self) {
-        self.notes.is_given_up.store(true, Ordering::Relaxed);
+    pub(super) fn note_dead_letter(&self) {
+        self.state.is_dead_lettered.store(true, Ordering::Relaxed);
     }
 
     /// Returns true if only the transaction of the handler may remove the message.
     pub(super) fn needs_commit(&self) -> bool {
-        self.is_claimed() && !self.notes.is_given_up.load(Ordering::Relaxed)
+        self.is_claimed() && !self.state.is_dead_lettered.load(Ordering::Relaxed)
     }
 
     /// Returns the argument for `windlass_ack`.
     pub(super) fn claim(&self) -> String {
-        self.notes.claimed.store(true, Ordering::Relaxed);
+        self.state.claimed.store(true, Ordering::Relaxed);
         format!("{}.{}", self.number, self.delivery)
     }
 }

@@ -13,7 +13,7 @@ use crate::network::url::{invalid, split_scheme, wrong_value};
 const LEASE: Duration = Duration::from_secs(30);
 
 /// The time for which a call waits for the write lock. It is long, because a migration or `VACUUM` can hold that lock.
-pub(super) const LOCK_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The value of the parameter `mode`.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct Options {
     /// True if the program promises that only one machine at a time opens the file.
     pub(super) is_single_host: bool,
     pub(super) lease: Duration,
-    pub(super) publish_limit: Duration,
+    pub(super) publish_timeout: Duration,
     pub(super) retention: Retention,
     pub(super) old_schema: OldSchema,
 }
@@ -116,7 +116,7 @@ impl Options {
             mode,
             is_single_host,
             lease,
-            publish_limit: publish_timeout.unwrap_or(LOCK_LIMIT),
+            publish_timeout: publish_timeout.unwrap_or(LOCK_TIMEOUT),
             retention,
             old_schema,
         })
@@ -172,5 +172,5 @@ mod tests {
 fn the_manual_has_the_defaults() {
     use crate::testing::defaults_page::{assert_row, time};
 
-    assert_row(&["SQLite", &time(LOCK_LIMIT), &time(LEASE)]);
+    assert_row(&["SQLite", &time(LOCK_TIMEOUT), &time(LEASE)]);
 }

@@ -1,4 +1,4 @@
-//! Writes and reads the settlements of a queue.
+//! Writes and reads the counters of settled messages, from which the tools learn if a queue makes progress.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,13 +7,10 @@ use rusqlite::OptionalExtension;
 
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::worker::Access;
-use super::transaction::Transaction;
+use super::transaction::{Access, Transaction};
 use crate::broker::backend::{Retries, Totals};
 use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
-
-
 
 const ADD: &str = "
 INSERT OR REPLACE INTO windlass_progress
@@ -37,7 +34,7 @@ async fn add(
     Settlements { settled, retried, dead_lettered }: Settlements,
 ) -> Result<bool> {
     let Some(database) = database.upgrade() else { return Ok(false) };
-    let added = database.run(Call::of_source("count settlements", Access::Write), move |transaction| {
+    let added = database.run(Call::for_source("count settlements", Access::Write), move |transaction| {
         Ok(transaction.execute(ADD, (&*queue, settled, retried, dead_lettered, transaction.now))? > 0)
     });
     added.await

@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
+use super::clock::millis;
 use super::database::{Call, Database};
 use super::errors::Outcome;
-use super::worker::Access;
 use super::keyed::{INSERT_PARKED, Settings};
 use super::priorities;
-use super::transaction::{Transaction, millis};
+use super::transaction::{Access, Transaction};
 use crate::broker::backend::{Publish, PublishOnce};
 use crate::broker::{Once, Published};
 use crate::codec::queue::is_dead_letter_queue;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{DeadLetter, json};
-
 
 const INSERT: &str = "INSERT INTO windlass_messages (queue, due_at, delay, id, properties, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 
@@ -59,7 +58,7 @@ impl NewRow {
         let is_sorted = self.is_sorted(transaction)?;
         transaction.reserve(queues.len().saturating_mul(message.size() + ROW_BYTES))?;
         for queue in queues {
-            transaction.follow_clock(queue)?;
+            transaction.repair_times_once(queue)?;
             let due_at = transaction.now + delay;
             let is_parked = *has_key && Settings::read(transaction.connection, queue)?.max_per_key.is_some();
             let insert = if is_parked { &INSERT_PARKED } else { INSERT };
@@ -68,7 +67,7 @@ impl NewRow {
             if is_sorted && !is_dead_letter_queue(queue) {
                 priorities::add(transaction, *priority)?;
             }
-            transaction.waiters.expect(queue, due_at);
+            transaction.waiters.wake_at(queue, due_at);
         }
         Ok(())
     }
@@ -101,15 +100,15 @@ impl NewRow {
     }
 }
 
-pub(super) async fn publish(database: &Database, limit: Duration, request: Publish<'_>) -> Result<()> {
+pub(super) async fn publish(database: &Database, timeout: Duration, request: Publish<'_>) -> Result<()> {
     let row = NewRow::new(request.message, request.delay.unwrap_or_default())?;
-    store(database, limit, request.queue, row).await
+    store(database, timeout, request.queue, row).await
 }
 
-/// Like [`publish`]. But a dead letter that a command puts back goes behind all others, whatever its queue is called.
+/// Like [`publish`]. But a dead letter that a command returns to its queue goes behind all others, whatever its queue is called.
 pub(super) async fn republish(
     database: &Database,
-    limit: Duration,
+    timeout: Duration,
     queue: &str,
     message: Message,
 ) -> Result<()> {
@@ -117,11 +116,11 @@ pub(super) async fn republish(
     if DeadLetter::of(&row.message).is_some() {
         row.priority = 0;
     }
-    store(database, limit, queue, row).await
+    store(database, timeout, queue, row).await
 }
 
-async fn store(database: &Database, limit: Duration, queue: &str, row: NewRow) -> Result<()> {
-    let (call, queue) = (Call { limit, ..Call::new("publish", Access::Durable) }, queue.to_owned());
+async fn store(database: &Database, timeout: Duration, queue: &str, row: NewRow) -> Result<()> {
+    let (call, queue) = (Call { timeout, ..Call::new("publish", Access::Durable) }, queue.to_owned());
     let inserted = database.run_if_created(call, move |transaction| {
         transaction
             .has_queue(&queue)?
@@ -133,11 +132,11 @@ async fn store(database: &Database, limit: Duration, queue: &str, row: NewRow) -
 
 pub(super) async fn publish_once(
     database: &Database,
-    limit: Duration,
+    timeout: Duration,
     request: PublishOnce<'_>,
 ) -> Result<Published> {
     let (row, once) = (NewRow::new(request.message, request.once.delay())?, request.once.clone());
-    let (call, queue) = (Call { limit, ..Call::new("publish", Access::Durable) }, request.queue.to_owned());
+    let (call, queue) = (Call { timeout, ..Call::new("publish", Access::Durable) }, request.queue.to_owned());
     let inserted = database.run_if_created(call, move |transaction| {
         transaction.has_queue(&queue)?.then(|| row.insert_once(transaction, &queue, &once)).transpose()
     });
@@ -147,12 +146,12 @@ pub(super) async fn publish_once(
 /// Adds a copy for each subscriber, all in one transaction.
 pub(super) async fn broadcast(
     database: &Database,
-    limit: Duration,
+    timeout: Duration,
     topic: &str,
     message: Message,
 ) -> Result<()> {
     let (row, topic) = (NewRow::new(message, Duration::ZERO)?, topic.to_owned());
-    let call = Call { limit, ..Call::new("broadcast", Access::Durable) };
+    let call = Call { timeout, ..Call::new("broadcast", Access::Durable) };
     let inserted = database.run_if_created(call, move |transaction| {
         let mut select = transaction.prepare(SUBSCRIBERS)?;
         let queues = select.query_map((&topic, transaction.now), |row| row.get::<_, String>(0))?;

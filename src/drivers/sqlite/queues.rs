@@ -2,14 +2,12 @@
 
 use super::database::{Call, Database};
 use super::errors::{Failure, Outcome};
-use super::worker::Access;
 use super::schema;
-use super::transaction::Transaction;
+use super::transaction::{Access, Transaction};
 use crate::codec::queue::{dead_letter_queue, taken};
-use crate::drivers::shared::exclusive::revival::{LiveOwners, warn_of_revival};
 use crate::error::Result;
 
-/// The number of messages that one transaction deletes, so that other writers get their turn.
+/// The number of messages that one transaction deletes, so that other writers are not blocked for long.
 const BATCH: usize = 2_000;
 
 const PURGE: &str = "
@@ -19,11 +17,6 @@ DELETE FROM windlass_messages WHERE number IN (
 
 const PURGE_KEYS: &str =
     "DELETE FROM windlass_keys WHERE rowid IN (SELECT rowid FROM windlass_keys WHERE queue = ?1 LIMIT ?2)";
-
-/// An `expires_at` of 0 marks a queue whose deletion has begun.
-const EXPIRED_OWNERS: &str =
-    "SELECT owner FROM windlass_queues WHERE expires_at BETWEEN 1 AND ?1 AND owner IS NOT NULL";
-const REVIVE: &str = "UPDATE windlass_queues SET expires_at = ?2 + lease WHERE name = ?1";
 
 /// Creates a queue, its dead-letter queue, and the file and its tables if they are missing.
 pub(super) async fn create(database: &Database, queue: &str) -> Result<()> {
@@ -41,18 +34,6 @@ pub(super) async fn create(database: &Database, queue: &str) -> Result<()> {
 pub(super) fn insert(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<()> {
     delete_if_expired(transaction, queue)?;
     transaction.execute("INSERT OR IGNORE INTO windlass_queues (name) VALUES (?1)", [queue]).map(drop)
-}
-
-/// Renews the expired queues that still belong to these owners.
-pub(super) fn revive(transaction: &Transaction<'_>, owners: &LiveOwners) -> Outcome<()> {
-    let mut select = transaction.prepare(EXPIRED_OWNERS)?;
-    let expired: Vec<String> =
-        select.query_map([transaction.now], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-    for ownership in expired.iter().filter_map(|owner| owners.get(owner)) {
-        transaction.execute(REVIVE, (&ownership.queue, transaction.now))?;
-        warn_of_revival(&ownership);
-    }
-    Ok(())
 }
 
 pub(super) fn delete_if_expired(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<()> {

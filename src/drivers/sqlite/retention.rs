@@ -1,12 +1,13 @@
-//! Deletes the dead letters that exceed the limits.
+//! Deletes the dead letters that exceed the retention limits for their age and their number.
 
+use super::clock::millis;
 use super::errors::Outcome;
-use super::transaction::{Transaction, millis};
+use super::transaction::Transaction;
 use crate::drivers::shared::retention::trimmer::{Trim, Trimmed};
 
-/// Deletes up to `?4` messages that have no lease at the time `?2`, and died before `?3`. Looks only at the oldest ones.
+/// Deletes up to `?4` messages that have no lease at the time `?2`, and were dead-lettered before `?3`. Looks only at the oldest ones.
 ///
-/// `due_at` is no proof of a death, because a redrive moves the dead letters that it keeps, and the clock can step.
+/// `due_at` does not show when a message was dead-lettered, because a redrive moves the dead letters that it keeps, and the clock can step.
 const TOO_OLD: &str = r#"
 DELETE FROM windlass_messages WHERE number IN (
     SELECT number FROM (
@@ -31,6 +32,8 @@ DELETE FROM windlass_messages WHERE number IN (
     ORDER BY message.due_at, message.number LIMIT ?4
 )";
 
+/// Deletes up to `batch` messages of the dead-letter queue `queue`: first those that are too old, then the oldest
+/// beyond the largest number.
 pub(super) fn trim(
     transaction: &Transaction<'_>,
     queue: &str,

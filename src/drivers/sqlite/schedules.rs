@@ -1,7 +1,11 @@
 //! Remembers the first start of a schedule.
+//!
+//! It is a row in `windlass_keys`, whose `expires_at` encodes the start. Its last three digits are the checksum of the
+//! schedule, so the row is replaced only if the schedule has changed. [`expiry`] and [`registration`] convert the
+//! value.
 
 use super::database::{Call, Database};
-use super::worker::Access;
+use super::transaction::Access;
 use crate::broker::backend::{RegisterSchedule, Registration};
 use crate::drivers::shared::publishing::schedules::{expiry, registration};
 use crate::error::Result;

@@ -1,22 +1,23 @@
-//! Checks the version of the tables, and makes sure at the start that the driver can run on them.
+//! Creates and migrates the tables, and makes sure at the start that the driver can run on them.
+//!
+//! Processes of 0.1.4 refuse a higher number in `windlass_schema`, and add parts without recording them. So a migration
+//! is recognized by something that it creates. The first one is [`SCHEMA`], which runs each time and adds only what is
+//! missing.
 
 use std::time::Duration;
 
 use rusqlite::Connection;
 
+use super::clock::PARKING;
+use super::connection::version;
 use super::database::{Call, Database};
-use super::errors::{Failure, Outcome};
-use super::worker::Access;
+use super::errors::Outcome;
 use super::options::{Mode, Options};
-use super::{LOG, SCHEMA, keyed};
+use super::transaction::Access;
+use super::{LOG, SCHEMA, VERSION};
 use crate::broker::Migration;
 use crate::drivers::shared::connecting::endpoint::OldSchema;
 use crate::error::{Error, ErrorKind, Escaped, Result};
-
-
-
-/// Released processes refuse a higher number, so only a change that must keep them out raises it.
-pub(super) const VERSION: u32 = 1;
 
 const OPEN: &str = "open";
 
@@ -26,21 +27,40 @@ const BRIEF_WAIT: Duration = Duration::from_secs(1);
 pub(super) const FIX: &str = "run `windlass migrate --url <URL>` or `Connector::migrate` with write access to the file \
                    (your services can keep running)";
 
-/// Returns the version of the tables, or 0 if the file has none.
-pub(super) fn version(connection: &Connection) -> Outcome<u32> {
-    let found = connection
-        .prepare_cached("SELECT coalesce(max(version), 0) FROM windlass_schema")
-        .and_then(|mut select| select.query_row([], |row| row.get(0)));
-    match found.map_err(Failure::from) {
-        Ok(version) if version > VERSION => Err(Failure::NewerSchema(version)),
-        Err(Failure::NoSchema) => Ok(0),
-        found => found,
+/// A change to the schema.
+struct Step {
+    script: &'static str,
+    /// The name of a table, an index or a trigger that the script creates, or of a column as `table.column`.
+    adds: &'static str,
+    /// The table without which it does not apply. Only a file that has had a keyed queue has `windlass_notes`.
+    needs: &'static str,
+    /// False if the driver also runs without it, so that a file that cannot be written still opens.
+    is_required: bool,
+}
+
+impl Step {
+    fn is_pending(&self, connection: &Connection) -> Outcome<bool> {
+        Ok(has(connection, self.needs)? && !has(connection, self.adds)?)
     }
 }
 
-/// Fails unless the file has tables that this version can use.
-pub(super) fn check(connection: &Connection) -> Outcome<()> {
-    if version(connection)? == 0 { Err(Failure::NoSchema) } else { Ok(()) }
+macro_rules! migrations {
+    ($($file:literal, adds: $adds:literal, needs: $needs:literal, is_required: $is_required:literal;)+) => {
+        const STEPS: &[Step] = &[$(Step {
+            script: include_str!(concat!("migrations/", $file, ".sql")),
+            adds: $adds,
+            needs: $needs,
+            is_required: $is_required,
+        }),+];
+    };
+}
+
+migrations! {
+    "2_keyed_columns", adds: "windlass_messages.turn", needs: "windlass_messages", is_required: true;
+    "3_stored_at", adds: "windlass_message_delayed", needs: "windlass_messages", is_required: false;
+    "4_latest_only", adds: "windlass_latest_moved", needs: "windlass_notes", is_required: false;
+    "5_delayed_latest_only", adds: "windlass_latest_delayed_parked", needs: "windlass_notes", is_required: false;
+    "6_priorities", adds: "windlass_publish.priority", needs: "windlass_messages", is_required: false;
 }
 
 /// Migrates an old file if that is allowed. Returns an error if it remains too old for the driver.
@@ -48,9 +68,8 @@ pub(super) async fn open(database: &Database, options: &Options) -> Result<()> {
     if options.old_schema == OldSchema::Ignore {
         return Ok(());
     }
-    let pending = database.run_if_created(Call::new(OPEN, Access::Read), |transaction| {
-        pending(transaction.connection)
-    });
+    let pending =
+        database.run_if_created(Call::new(OPEN, Access::Read), |transaction| pending(transaction.connection));
     let pending = pending.await?.unwrap_or_default();
     let is_too_old = pending.iter().any(|step| step.is_required);
     // The other migrations only concern writes.
@@ -58,11 +77,9 @@ pub(super) async fn open(database: &Database, options: &Options) -> Result<()> {
         return Ok(());
     }
     let call = Call::new(OPEN, Access::Durable);
-    let call = if is_too_old { call } else { Call { limit: BRIEF_WAIT, ..call } };
+    let call = if is_too_old { call } else { Call { timeout: BRIEF_WAIT, ..call } };
     let migrated = match options.old_schema {
-        OldSchema::Migrate => {
-            database.run(call, |transaction| apply(transaction.connection)).await
-        }
+        OldSchema::Migrate => database.run(call, |transaction| apply(transaction.connection)).await,
         _ => Err(Error::new(ErrorKind::Refused, OPEN)
             .with_transient(false)
             .with_message("this program does not migrate when it connects")),
@@ -96,48 +113,6 @@ fn count_changes(connection: &Connection) -> Outcome<i64> {
     Ok(connection.query_row("PRAGMA schema_version", [], |row| row.get(0))?)
 }
 
-/// Returns true if the file also has tables of an application.
-pub(super) fn is_shared(connection: &Connection) -> Outcome<bool> {
-    let select = "SELECT 1 FROM sqlite_master
-        WHERE type = 'table' AND name NOT GLOB 'windlass_*' AND name NOT GLOB 'sqlite_*'";
-    Ok(connection.prepare_cached(select)?.exists([])?)
-}
-
-// JOINED: Lists the migrations, and applies those that a file lacks.
-// JOINED:
-// JOINED: Processes of 0.1.4 refuse a higher number in `windlass_schema`, and add parts without recording them. So a migration is
-// JOINED: recognized by something that it creates. The first one is [`SCHEMA`], which runs each time and adds only what is missing.
-
-/// A change to the schema.
-pub(super) struct Step {
-    script: &'static str,
-    /// The name of a table, an index or a trigger that the script creates, or of a column as `table.column`.
-    adds: &'static str,
-    /// The table without which it does not apply. Only a file that has had a keyed queue has `windlass_notes`.
-    needs: &'static str,
-    /// False if the driver also runs without it, so that a file that cannot be written still opens.
-    pub(super) is_required: bool,
-}
-
-macro_rules! migrations {
-    ($($file:literal, adds: $adds:literal, needs: $needs:literal, is_required: $is_required:literal;)+) => {
-        const STEPS: &[Step] = &[$(Step {
-            script: include_str!(concat!("migrations/", $file, ".sql")),
-            adds: $adds,
-            needs: $needs,
-            is_required: $is_required,
-        }),+];
-    };
-}
-
-migrations! {
-    "2_keyed_columns", adds: "windlass_messages.turn", needs: "windlass_messages", is_required: true;
-    "3_stored_at", adds: "windlass_message_delayed", needs: "windlass_messages", is_required: false;
-    "4_latest_only", adds: "windlass_latest_moved", needs: "windlass_notes", is_required: false;
-    "5_delayed_latest_only", adds: "windlass_latest_delayed_parked", needs: "windlass_notes", is_required: false;
-    "6_priorities", adds: "windlass_publish.priority", needs: "windlass_messages", is_required: false;
-}
-
 /// Returns true if the file has a table, an index or a trigger with this name, or a column `table.column`.
 pub(super) fn has(connection: &Connection, name: &str) -> Outcome<bool> {
     Ok(match name.split_once('.') {
@@ -148,13 +123,7 @@ pub(super) fn has(connection: &Connection, name: &str) -> Outcome<bool> {
     })
 }
 
-impl Step {
-    fn is_pending(&self, connection: &Connection) -> Outcome<bool> {
-        Ok(has(connection, self.needs)? && !has(connection, self.adds)?)
-    }
-}
-
-pub(super) fn pending(connection: &Connection) -> Outcome<Vec<&'static Step>> {
+fn pending(connection: &Connection) -> Outcome<Vec<&'static Step>> {
     STEPS
         .iter()
         .filter_map(|step| step.is_pending(connection).map(|is| is.then_some(step)).transpose())
@@ -166,11 +135,21 @@ pub(super) fn apply(connection: &Connection) -> Outcome<()> {
     connection.execute_batch(SCHEMA)?;
     for step in STEPS {
         if step.is_pending(connection)? {
-            connection.execute_batch(&keyed::expand(step.script).replace("{SCHEMA}", SCHEMA))?;
+            connection.execute_batch(&expand(step.script).replace("{SCHEMA}", SCHEMA))?;
         }
     }
     Ok(())
 }
 
-
-
+/// Fills in the placeholders of a script, such as `{KEY}`, with the parts that several statements share.
+pub(super) fn expand(script: &str) -> String {
+    let replaced_by = |turn| include_str!("keyed/replaced.sql").replace("{TURN}", turn);
+    script
+        .replace("{NOW}", "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)")
+        .replace("{REPLACED}", &replaced_by("1"))
+        .replace("{REPLACED_BY_DELAYED}", &replaced_by("2"))
+        .replace("{DELAYED_AND_REPLACED}", include_str!("keyed/replaced_delayed.sql"))
+        .replace("{IS_LATEST}", include_str!("keyed/is_latest.sql"))
+        .replace("{KEY}", include_str!("keyed/key.sql"))
+        .replace("{PARKING}", &PARKING.to_string())
+}

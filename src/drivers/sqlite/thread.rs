@@ -14,23 +14,21 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::LOG;
-use super::worker::{Jobs, Worker};
 use super::options::Options;
+use super::worker::{Jobs, Worker};
 use crate::clock::{SystemClock, within};
 use crate::drivers::shared::thread_logs::with_logs;
 use crate::error::{Error, ErrorKind, Result};
 
-
-
 /// The longest wait for the worker to close its file. It needs a few milliseconds, unless the disk hangs.
-const CLOSE_LIMIT: Duration = Duration::from_secs(8);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The thread of a worker. Dropping it blocks until the file is closed.
 pub(super) struct WorkerThread {
     id: ThreadId,
     jobs: Arc<Jobs>,
     ended: CancellationToken,
-    /// Like `ended`, for a caller that blocks. `None` once a wait has used up the time limit.
+    /// Like `ended`, for a caller that blocks. `None` once a wait has used up the timeout.
     running: Mutex<Option<Receiver<Infallible>>>,
 }
 
@@ -57,7 +55,7 @@ impl WorkerThread {
     /// Waits until the worker has done its jobs, and has closed the file.
     pub(super) async fn stop(&self) {
         self.jobs.close();
-        if within(&SystemClock, CLOSE_LIMIT, self.ended.cancelled()).await.is_none() {
+        if within(&SystemClock, CLOSE_TIMEOUT, self.ended.cancelled()).await.is_none() {
             self.take_running();
             warn_of_busy_file();
         }
@@ -67,7 +65,7 @@ impl WorkerThread {
     fn stop_blocking(&self) -> bool {
         self.jobs.close();
         self.take_running()
-            .is_none_or(|running| running.recv_timeout(CLOSE_LIMIT) != Err(RecvTimeoutError::Timeout))
+            .is_none_or(|running| running.recv_timeout(CLOSE_TIMEOUT) != Err(RecvTimeoutError::Timeout))
     }
 
     fn take_running(&self) -> Option<Receiver<Infallible>> {

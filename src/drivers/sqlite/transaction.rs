@@ -1,35 +1,57 @@
-//! The view that a job has of its transaction.
+//! The view that a job has of its transaction, on the thread of the worker.
+//!
+//! Several jobs can share one [`Transaction`], which caches what they would each look up. It also has two guards that
+//! writes need: [`repair_times`] for a clock that was set back, and [`Transaction::reserve`] for a disk that is nearly
+//! full.
 
-use std::time::{Duration, UNIX_EPOCH};
 use std::path::Path;
 
 use rusqlite::{CachedStatement, Connection, Params};
 
+use super::clock::{TOLERANCE_MS, millis, now};
 use super::errors::{Failure, Outcome};
-use super::options::{Options, Mode};
+use super::options::{Mode, Options};
 use super::waiters::Waiters;
-use super::{clock, wal};
-use crate::clock::{Clock, LONGEST_WAIT, SystemClock};
+use super::{LOG, wal};
 
+/// The longest delay that starts again after the clock was set back. This is that of the usual retries.
+const SHORT_DELAY_MS: i64 = 61_000;
 
+/// Finds a message that was stored after the time `?2` with a delay of up to `?3`, among the next `?4` that are not due.
+const FROM_THE_FUTURE: &str = "
+SELECT 1 FROM (
+    SELECT due_at, delay FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 AND due_at > ?2
+    ORDER BY due_at LIMIT ?4
+) WHERE due_at - delay > ?2 AND delay <= ?3";
 
-/// Returns the time as the tables store it.
-pub(super) fn now() -> i64 {
-    let since_epoch = SystemClock.wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX / 2)
-}
+const SHORTEN_LEASES: &str = "
+UPDATE windlass_leases SET ends_at = ?2 WHERE ends_at > ?2
+AND (SELECT queue FROM windlass_messages WHERE windlass_messages.number = windlass_leases.number) = ?1";
 
-/// Converts a delay or a lease. [`now`] rounds down, so this adds a millisecond. Otherwise, the wait could end early.
-pub(super) fn millis(time: Duration) -> i64 {
-    let rounded = time.min(LONGEST_WAIT).as_nanos().div_ceil(1_000_000) + u128::from(!time.is_zero());
-    i64::try_from(rounded).unwrap_or_default()
+const RESTART_DELAYS: &str = "
+UPDATE windlass_messages INDEXED BY windlass_messages_due SET due_at = ?2 + delay
+WHERE queue = ?1 AND due_at > ?2 AND due_at - delay > ?2 AND delay <= ?3";
+
+const SHORTEN_OWNERSHIPS: &str =
+    "UPDATE windlass_queues SET expires_at = ?1 + lease WHERE expires_at > ?1 + lease";
+
+/// The transaction that a job needs. A job can share the transaction of a greater kind, unless it only reads.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Read,
+    /// A power cut may undo the commit.
+    Write,
+    /// The commit waits for the disk.
+    Durable,
+    /// Like `Durable`, and the file and its tables may be missing.
+    Create,
 }
 
 pub(super) struct Transaction<'a> {
     pub(super) connection: &'a Connection,
     pub(super) waiters: &'a mut Waiters,
     pub(super) options: &'a Options,
-    /// The start of the current job.
+    /// The start of the current job, in milliseconds since the Unix epoch.
     pub(super) now: i64,
     /// A queue that is known to exist, so that a burst of publishes looks it up once.
     known_queue: Option<String>,
@@ -75,16 +97,20 @@ impl<'a> Transaction<'a> {
         if self.has_queue(queue)? { Ok(()) } else { Err(Failure::missing_queue(operation, queue)) }
     }
 
-    /// Must come before each change that depends on the order of a queue.
-    pub(super) fn follow_clock(&mut self, queue: &str) -> Outcome<()> {
+    /// Calls [`repair_times`], unless that was the last queue repaired. Must come before each change that depends on
+    /// the order of a queue.
+    pub(super) fn repair_times_once(&mut self, queue: &str) -> Outcome<()> {
         if self.timed_queue.as_deref() != Some(queue) {
-            clock::follow(self, queue, 8)?;
+            repair_times(self, queue, 8)?;
             self.timed_queue = Some(queue.to_owned());
         }
         Ok(())
     }
 
     /// Fails if new messages of this size would leave no space for their consumers.
+    ///
+    /// Consumers write, too: each lease goes to the log, and a checkpoint can make the file grow. If messages took the
+    /// last bytes, no consumer could ever free them.
     pub(super) fn reserve(&mut self, bytes: usize) -> Outcome<()> {
         let room = match self.room {
             Some(room) => room,
@@ -99,20 +125,15 @@ impl<'a> Transaction<'a> {
     /// Deletes a queue with its messages, and wakes its sources so that they report it.
     pub(super) fn delete_queue(&mut self, queue: &str) -> Outcome<()> {
         self.known_queue = None;
-        self.waiters.expect(queue, self.now);
+        self.waiters.wake_at(queue, self.now);
         self.execute("DELETE FROM windlass_queues WHERE name = ?1", [queue]).map(drop)
     }
 }
 
-// JOINED: Refuses new messages before the disk is full.
-// JOINED:
-// JOINED: Consumers write, too: each lease goes to the log, and a checkpoint can make the file grow. If messages took the last
-// JOINED: bytes, no consumer could ever free them.
-
 /// Returns the number of bytes that new messages may have.
-pub(super) fn room(connection: &Connection, Options { path, mode, .. }: &Options) -> Outcome<u64> {
+fn room(connection: &Connection, Options { path, mode, .. }: &Options) -> Outcome<u64> {
     let Some(available) = available(path).filter(|_| *mode != Mode::Memory) else { return Ok(u64::MAX) };
-    // Saves the questions below in the usual case.
+    // Saves the queries below in the usual case.
     if available > 4 << 30 {
         return Ok(available / 4);
     }
@@ -141,8 +162,31 @@ fn available(_: &Path) -> Option<u64> {
     None
 }
 
+/// Repairs the times of a queue if one of its next `depth` delayed messages shows that the clock was set back, as on a
+/// machine that starts without the time.
+///
+/// Rows from before that step seem to come from the future. Their messages would wait until the clock has caught up,
+/// and newer ones would overtake them. So their times start again. Long delays stay, because the new time may be the
+/// wrong one, and they would then end far too early.
+pub(super) fn repair_times(transaction: &mut Transaction<'_>, queue: &str, depth: u32) -> Outcome<()> {
+    let now = transaction.now;
+    if transaction.prepare(FROM_THE_FUTURE)?.exists((queue, now + TOLERANCE_MS, SHORT_DELAY_MS, depth))? {
+        transaction.execute(SHORTEN_LEASES, (queue, now + millis(transaction.options.lease)))?;
+        let messages = transaction.execute(RESTART_DELAYS, (queue, now, SHORT_DELAY_MS))?;
+        transaction.waiters.wake_at(queue, now);
+        tracing::warn!(
+            target: LOG, queue, messages,
+            "the system clock was set back, so retries and delayed messages may be delivered late; nothing \
+             is lost, and no action is needed"
+        );
+    }
+    Ok(())
+}
 
-
+/// Lets the exclusive queues of crashed owners end within their lease, even if the clock was set back.
+pub(super) fn repair_owner_times(transaction: &Transaction<'_>) -> Outcome<()> {
+    transaction.execute(SHORTEN_OWNERSHIPS, [transaction.now]).map(drop)
+}
 
 #[test]
 fn the_log_and_its_checkpoint_keep_their_space() {

@@ -1,4 +1,7 @@
-//! Knows when each empty queue will have a message, and wakes its sources then.
+//! Knows when each empty queue will have a message, and wakes its sources then. Belongs to the worker thread.
+//!
+//! A job that makes a message available must call [`Waiters::wake_at`], because [`Waiters::poll`] notices only the
+//! commits of other connections. Times are milliseconds since the Unix epoch.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -10,8 +13,6 @@ use tokio::sync::Notify;
 use super::clock::TOLERANCE_MS;
 use super::errors::Outcome;
 use super::keyed;
-
-
 
 const NEVER: i64 = i64::MAX;
 
@@ -49,6 +50,7 @@ pub(super) struct Waiters {
     earliest: i64,
     /// The `data_version` at the last poll. Each commit of another connection changes it.
     version: Option<i64>,
+    /// The time of the last [`wake`](Self::wake), which reveals a clock that was set back.
     woken_at: i64,
 }
 
@@ -70,12 +72,12 @@ impl Waiters {
         if !waiting.sources.iter().any(|known| known.ptr_eq(&source)) {
             waiting.sources.push(source);
         }
-        self.expect(queue, ready_at);
+        self.wake_at(queue, ready_at);
         Ok(())
     }
 
     /// Notes that this connection has made a message ready, or will at this time.
-    pub(super) fn expect(&mut self, queue: &str, ready_at: i64) {
+    pub(super) fn wake_at(&mut self, queue: &str, ready_at: i64) {
         if let Some(waiting) = self.queues.get_mut(queue) {
             waiting.ready_at = waiting.ready_at.min(ready_at);
             self.earliest = self.earliest.min(ready_at);
@@ -126,7 +128,7 @@ impl Waiters {
     }
 
     /// Returns the time until the next wake-up.
-    pub(super) fn rest(&self, now: i64) -> Duration {
+    pub(super) fn idle_time(&self, now: i64) -> Duration {
         Duration::from_millis(self.earliest.saturating_sub(now).max(0).unsigned_abs())
     }
 }

@@ -13,24 +13,22 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use super::LOG;
+use super::clock::pause;
 use super::errors::{Failure, Outcome};
-use super::worker::pause;
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Chain, Escaped};
-
-
 
 /// The size above which the log is copied. SQLite cuts it back to this size when it starts again.
 pub(super) const LIMIT: u64 = 8 << 20;
 
 /// The time for which a checkpoint waits for readers, if they have kept the log from starting again.
-const PATIENCE: Duration = Duration::from_millis(40);
+const READER_WAIT: Duration = Duration::from_millis(40);
 
 /// The longest time between two checkpoints while the log is too long.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The size from which a warning names the cause. It is repeated each time that the size has doubled.
-const ALARMING: u64 = 8 * LIMIT;
+const WARNING_SIZE: u64 = 8 * LIMIT;
 
 pub(super) fn path_of(database: &Path) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
@@ -61,14 +59,14 @@ impl Wal {
     pub(super) fn new(writer: &Connection, connection: Connection, path: &Path) -> Outcome<Self> {
         writer
             .execute_batch(&format!("PRAGMA wal_autocheckpoint = 0; PRAGMA journal_size_limit = {LIMIT}"))?;
-        Ok(Self { connection, path: path.to_owned(), last: None, warn_at: ALARMING, has_failed: false })
+        Ok(Self { connection, path: path.to_owned(), last: None, warn_at: WARNING_SIZE, has_failed: false })
     }
 
     /// Runs a checkpoint if one is due. A log that starts again needs no new space on a full disk.
     pub(super) fn shorten(&mut self, writer: &Connection, is_disk_full: bool) {
         let size = size(&self.path);
         if self.last.take_if(|(earlier, _)| size < *earlier).is_some() {
-            self.warn_at = ALARMING;
+            self.warn_at = WARNING_SIZE;
         }
         let is_new = |(earlier, at): (u64, Instant)| {
             size > earlier + earlier / 4 || after(at, INTERVAL) <= SystemClock.now()
@@ -78,7 +76,7 @@ impl Wal {
         }
         match self.restart(writer, size) {
             Ok(()) => self.has_failed = false,
-            // The next turn tries again.
+            // The next call tries again.
             Err(Failure::Busy) => {}
             Err(failure) if !std::mem::replace(&mut self.has_failed, true) => {
                 let error = failure.explain("checkpoint", &self.path);
@@ -129,7 +127,7 @@ impl Wal {
     fn checkpoint(&mut self, size: u64) -> Outcome<bool> {
         let has_grown =
             self.last.replace((size, SystemClock.now())).is_some_and(|(earlier, _)| size > earlier);
-        let end = after(SystemClock.now(), if has_grown { PATIENCE } else { Duration::ZERO });
+        let end = after(SystemClock.now(), if has_grown { READER_WAIT } else { Duration::ZERO });
         while !self.copy()? {
             if SystemClock.now() >= end {
                 if has_grown && size >= self.warn_at {
@@ -142,11 +140,11 @@ impl Wal {
                 }
                 return Ok(false);
             }
-            pause(PATIENCE / 20);
+            pause(READER_WAIT / 20);
         }
         // Readers that began before the copy was complete still use the log. Later ones read only the file.
         if has_grown {
-            pause(PATIENCE / 2);
+            pause(READER_WAIT / 2);
         }
         Ok(true)
     }

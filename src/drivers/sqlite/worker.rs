@@ -1,30 +1,190 @@
-//! The thread that makes all calls of SQLite for one broker. Jobs that wait together share a transaction.
+//! The thread that makes all calls of SQLite for one broker, and its queue of jobs.
 //!
-//! SQLite blocks, and has one writer at a time. A transaction waits for the disk only if it has a publish. The thread waits
-//! for locks by itself, so it can read meanwhile, drop the job of a caller that has left, and leave gaps for the writes of
-//! the application.
+//! `database.rs` pushes each call as a job into [`Jobs`], and the [`Worker`] runs them. Writes that wait together share
+//! a transaction. [`Polls`] decides when the worker checks for the commits of other connections, and [`LockPacing`]
+//! when it asks for the write lock.
+//!
+//! SQLite blocks, and has one writer at a time. A transaction waits for the disk only if it has a publish. The thread
+//! waits for locks by itself, so it can read meanwhile, drop the job of a caller that has left, and leave gaps for the
+//! writes of the application.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+// The unit tests poll, as macOS and Windows do. Those in `tests/drivers/sqlite` use inotify.
+#[cfg_attr(any(test, not(target_os = "linux")), path = "worker/no_inotify.rs")]
+mod inotify;
+
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use rusqlite::ErrorCode;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use rusqlite::ErrorCode;
 
-use super::connection::File;
+use self::inotify::WalWatcher;
+use super::clock::{now, pause};
+use super::connection::{File, is_shared};
 use super::errors::{Failure, Outcome};
-use super::options::{Mode, Options};
-use super::transaction::{Transaction, now};
-use super::waiters::Waiters;
-use super::{schema, wal, LOG};
-use crate::clock::{Clock, SystemClock, after};
 use super::lock_waits::LockWaits;
-use super::bell::Bell;
+use super::options::{Mode, Options};
+use super::transaction::{Access, Transaction};
+use super::waiters::Waiters;
+use super::{LOG, wal};
+use crate::clock::{Clock, SystemClock, after};
 use crate::error::Escaped;
 
+/// The shortest time between two polls, right after a write to the log.
+const QUICK_POLL: Duration = Duration::from_millis(1);
 
+/// The time between two polls while the file is busy, or cannot be watched.
+const USUAL_POLL: Duration = Duration::from_millis(15);
 
+/// The time without a write to the log after which a file is quiet, and the time between its polls.
+const QUIET_POLL: Duration = Duration::from_secs(1);
+
+/// The time from one gap to the next. It is no multiple of 100 ms, so an application meets a gap within 13 tries.
+const PERIOD_MS: i64 = 130;
+
+const GAP_MS: i64 = 20;
+
+/// The time after which a transaction takes no more jobs.
+const LONGEST_TRANSACTION: Duration = Duration::from_millis(8);
+
+pub(super) trait Work: Send {
+    /// Does the work, and keeps its result. It runs again if its transaction is rolled back because of another job.
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Outcome<()>;
+
+    /// Replies to the caller, when the transaction has ended with this outcome.
+    fn finish(self: Box<Self>, outcome: Outcome<()>);
+}
+
+/// Names a waiting job. Later jobs have higher numbers.
+pub(super) type JobId = u64;
+
+struct Job {
+    id: JobId,
+    access: Access,
+    /// True if it may have caused the failure of a shared transaction.
+    runs_alone: bool,
+    work: Box<dyn Work>,
+}
+
+#[derive(Default)]
+struct JobsState {
+    reads: BTreeMap<JobId, Job>,
+    writes: BTreeMap<JobId, Job>,
+    next_id: JobId,
+    /// The time of the last commit, from which the timeouts of waiting callers count.
+    committed_at: Option<Instant>,
+    is_worker_waiting: bool,
+    is_interrupted: bool,
+    is_closed: bool,
+}
+
+impl JobsState {
+    fn insert(&mut self, job: Job) {
+        let jobs = if job.access == Access::Read { &mut self.reads } else { &mut self.writes };
+        jobs.insert(job.id, job);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.reads.is_empty() && self.writes.is_empty()
+    }
+}
+
+/// The jobs that have not started. Each has a caller, who withdraws it when leaving. So their number is bounded.
+#[derive(Default)]
+pub(super) struct Jobs {
+    state: Mutex<JobsState>,
+    arrived: Condvar,
+    lock_waits: Mutex<LockWaits>,
+}
+
+impl Jobs {
+    fn lock(&self) -> MutexGuard<'_, JobsState> {
+        self.state.lock()
+    }
+
+    pub(super) fn lock_waits(&self) -> MutexGuard<'_, LockWaits> {
+        self.lock_waits.lock()
+    }
+
+    /// Returns the id of the new job, or `None` after [`close`](Self::close).
+    pub(super) fn push(&self, access: Access, work: Box<dyn Work>) -> Option<JobId> {
+        let mut state = self.lock();
+        if state.is_closed {
+            return None;
+        }
+        let id = state.next_id;
+        state.next_id += 1;
+        state.insert(Job { id, access, runs_alone: false, work });
+        if std::mem::take(&mut state.is_worker_waiting) {
+            drop(state);
+            self.arrived.notify_one();
+        }
+        Some(id)
+    }
+
+    /// Returns a job to its place in the order.
+    fn requeue(&self, job: Job) {
+        self.lock().insert(job);
+    }
+
+    /// Removes a job. Returns false if it has started.
+    pub(super) fn withdraw(&self, id: JobId) -> bool {
+        let mut state = self.lock();
+        state.writes.remove(&id).or_else(|| state.reads.remove(&id)).is_some()
+    }
+
+    fn take_reads(&self) -> impl Iterator<Item = Job> {
+        std::mem::take(&mut self.lock().reads).into_values()
+    }
+
+    fn next_write(&self) -> Option<Access> {
+        self.lock().writes.first_key_value().map(|(_, job)| job.access)
+    }
+
+    fn take_write_if(&self, fits: impl FnOnce(&Job) -> bool) -> Option<Job> {
+        self.lock().writes.first_entry().filter(|first| fits(first.get())).map(|first| first.remove())
+    }
+
+    pub(super) fn committed_at(&self) -> Option<Instant> {
+        self.lock().committed_at
+    }
+
+    fn note_commit(&self, now: Instant) {
+        self.lock().committed_at = Some(now);
+    }
+
+    /// Waits until there is a job, or for this time. Returns false if no job will ever come.
+    fn wait(&self, timeout: Duration) -> bool {
+        let mut state = self.lock();
+        if state.is_empty() && !state.is_closed && !state.is_interrupted {
+            state.is_worker_waiting = true;
+            self.arrived.wait_for(&mut state, timeout);
+            state.is_worker_waiting = false;
+        }
+        state.is_interrupted = false;
+        !(state.is_closed && state.is_empty())
+    }
+
+    /// Ends the current or the next [`wait`](Self::wait).
+    #[cfg_attr(any(test, not(target_os = "linux")), allow(dead_code))]
+    fn interrupt(&self) {
+        self.lock().is_interrupted = true;
+        self.arrived.notify_one();
+    }
+
+    /// Refuses new jobs. The worker ends when it has done the others.
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+        self.arrived.notify_one();
+    }
+}
+
+/// Another connection has the lock, so the jobs are still waiting.
+struct Blocked;
+
+/// The state of the thread, which no other thread touches. [`run`](Self::run) is its main loop.
 pub(super) struct Worker {
     options: Options,
     jobs: Arc<Jobs>,
@@ -32,30 +192,28 @@ pub(super) struct Worker {
     file: Option<File>,
     waiters: Waiters,
     polls: Polls,
-    turns: Turns,
+    pacing: LockPacing,
+    /// The time of the next [`watch_file`](Self::watch_file).
     next_watch: Instant,
 }
 
-/// Another connection has the lock, so the jobs are still waiting.
-struct Blocked;
-
 impl Worker {
     pub(super) fn new(options: Options, jobs: Arc<Jobs>) -> Self {
-        let (waiters, turns, start) = (Waiters::new(), Turns::default(), SystemClock.now());
-        Self { options, jobs, file: None, waiters, polls: Polls::new(start), turns, next_watch: start }
+        let (waiters, pacing, start) = (Waiters::new(), LockPacing::default(), SystemClock.now());
+        Self { options, jobs, file: None, waiters, polls: Polls::new(start), pacing, next_watch: start }
     }
 
     pub(super) fn run(mut self) {
-        while self.jobs.wait(self.rest()) {
+        while self.jobs.wait(self.idle_time()) {
             let read = self.read_all();
             self.leave_gap();
             let started = SystemClock.now();
             let written = self.jobs.next_write().map_or(Ok(()), |access| self.write(access, started));
             match read.and(written) {
-                Ok(()) => self.turns.unblocked(),
-                Err(Blocked) => pause(self.turns.blocked(started)),
+                Ok(()) => self.pacing.unblocked(),
+                Err(Blocked) => pause(self.pacing.blocked(started)),
             }
-            self.turns.note_use(SystemClock.now().saturating_duration_since(started));
+            self.pacing.note_use(SystemClock.now().saturating_duration_since(started));
             self.poll();
             self.watch_file(started);
         }
@@ -65,11 +223,11 @@ impl Worker {
     }
 
     /// Returns the time for which the worker has nothing to do, unless a job arrives.
-    fn rest(&self) -> Duration {
-        let rest = self.waiters.rest(now()).min(wal::INTERVAL);
+    fn idle_time(&self) -> Duration {
+        let idle_time = self.waiters.idle_time(now()).min(wal::INTERVAL);
         match self.file.as_ref().and_then(File::log).filter(|_| !self.waiters.is_empty()) {
-            Some(_) => rest.min(self.polls.next().saturating_duration_since(SystemClock.now())),
-            None => rest,
+            Some(_) => idle_time.min(self.polls.next().saturating_duration_since(SystemClock.now())),
+            None => idle_time,
         }
     }
 
@@ -94,7 +252,7 @@ impl Worker {
             });
             match outcome {
                 Err(Failure::Busy) => {
-                    self.jobs.put_back(job);
+                    self.jobs.requeue(job);
                     result = Err(Blocked);
                 }
                 outcome => job.work.finish(outcome),
@@ -103,7 +261,10 @@ impl Worker {
         result
     }
 
-    /// Runs the first waiting writes in one transaction.
+    /// Runs the first waiting writes in one transaction. No caller gets its reply before the transaction has ended.
+    ///
+    /// If a shared transaction fails, each job runs again alone, so that only the one with the error fails. After a commit with
+    /// an unknown outcome, nothing runs again, because that could store a message twice.
     fn write(&mut self, access: Access, started: Instant) -> Result<(), Blocked> {
         let file = match Self::begin(&mut self.file, &self.options, access) {
             Ok(file) => file,
@@ -139,7 +300,7 @@ impl Worker {
         let count = taken.len();
         for job in taken {
             if is_repeated(&job, count) {
-                self.jobs.put_back(Job { runs_alone: true, ..job });
+                self.jobs.requeue(Job { runs_alone: true, ..job });
             } else {
                 job.work.finish(outcome.clone());
             }
@@ -152,7 +313,7 @@ impl Worker {
     fn watch_file(&mut self, instant: Instant) {
         let Some(file) = self.file.as_mut().filter(|_| instant >= self.next_watch) else { return };
         self.next_watch = after(instant, wal::INTERVAL);
-        match file.check_place() {
+        match file.check_not_moved() {
             Ok(()) if self.options.mode == Mode::ReadOnly => {}
             Ok(()) => file.checkpoint_for_others(),
             // Their fetches report the failure.
@@ -162,9 +323,9 @@ impl Worker {
 
     /// Lets the application write, if the file is its database.
     fn leave_gap(&mut self) {
-        let Some(gap) = self.turns.gap(now()) else { return };
-        // If the question fails, a gap does no harm.
-        if self.file.as_ref().is_some_and(|file| schema::is_shared(&file.connection).unwrap_or(true)) {
+        let Some(gap) = self.pacing.gap(now()) else { return };
+        // If the query fails, a gap does no harm.
+        if self.file.as_ref().is_some_and(|file| is_shared(&file.connection).unwrap_or(true)) {
             pause(gap);
         }
     }
@@ -172,7 +333,7 @@ impl Worker {
     /// Wakes the sources that can get a message.
     fn poll(&mut self) {
         if let Some(file) = self.file.as_ref().filter(|_| !self.waiters.is_empty())
-            && file.log().is_some_and(|log| self.polls.take_turn(SystemClock.now(), log, &self.jobs))
+            && file.log().is_some_and(|log| self.polls.start_poll_if_due(SystemClock.now(), log, &self.jobs))
         {
             match self.waiters.poll(&file.connection, now()) {
                 Ok(()) | Err(Failure::Busy) => {}
@@ -209,7 +370,7 @@ fn fill(
     Ok(())
 }
 
-/// After a panic, callers get `Closed` and do not wait for their time limits.
+/// After a panic, callers get `Closed` and do not wait for their timeouts.
 impl Drop for Worker {
     fn drop(&mut self) {
         self.jobs.close();
@@ -218,232 +379,65 @@ impl Drop for Worker {
     }
 }
 
-// JOINED: Passes work from async callers to the thread of the worker.
-
-/// The transaction that a job needs. A job can share the transaction of a greater kind, unless it only reads.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Access {
-    Read,
-    /// A power cut may undo the commit.
-    Write,
-    /// The commit waits for the disk.
-    Durable,
-    /// Like `Durable`, and the file and its tables may be missing.
-    Create,
-}
-
-pub(super) trait Work: Send {
-    /// Does the work, and keeps its result. It runs again if its transaction is rolled back because of another job.
-    fn run(&mut self, transaction: &mut Transaction<'_>) -> Outcome<()>;
-
-    /// Replies to the caller, when the transaction has ended with this outcome.
-    fn finish(self: Box<Self>, outcome: Outcome<()>);
-}
-
-/// Names a waiting job. Later jobs have higher numbers.
-pub(super) type Ticket = u64;
-
-pub(super) struct Job {
-    pub(super) ticket: Ticket,
-    pub(super) access: Access,
-    /// True if it may have caused the failure of a shared transaction.
-    pub(super) runs_alone: bool,
-    pub(super) work: Box<dyn Work>,
-}
-
-/// The jobs that have not started. Each has a caller, who withdraws it when leaving. So their number is bounded.
-#[derive(Default)]
-pub(super) struct Jobs {
-    state: Mutex<JobsState>,
-    arrived: Condvar,
-    lock_waits: Mutex<LockWaits>,
-}
-
-#[derive(Default)]
-struct JobsState {
-    reads: BTreeMap<Ticket, Job>,
-    writes: BTreeMap<Ticket, Job>,
-    next_ticket: Ticket,
-    committed_at: Option<Instant>,
-    is_worker_waiting: bool,
-    is_interrupted: bool,
-    is_closed: bool,
-}
-
-impl JobsState {
-    fn insert(&mut self, job: Job) {
-        let jobs = if job.access == Access::Read { &mut self.reads } else { &mut self.writes };
-        jobs.insert(job.ticket, job);
-    }
-
-    fn is_empty(&self) -> bool {
-        self.reads.is_empty() && self.writes.is_empty()
-    }
-}
-
-impl Jobs {
-    fn lock(&self) -> MutexGuard<'_, JobsState> {
-        self.state.lock()
-    }
-
-    pub(super) fn lock_waits(&self) -> MutexGuard<'_, LockWaits> {
-        self.lock_waits.lock()
-    }
-
-    /// Returns the ticket of the new job, or `None` after [`close`](Self::close).
-    pub(super) fn push(&self, access: Access, work: Box<dyn Work>) -> Option<Ticket> {
-        let mut state = self.lock();
-        if state.is_closed {
-            return None;
-        }
-        let ticket = state.next_ticket;
-        state.next_ticket += 1;
-        state.insert(Job { ticket, access, runs_alone: false, work });
-        if std::mem::take(&mut state.is_worker_waiting) {
-            drop(state);
-            self.arrived.notify_one();
-        }
-        Some(ticket)
-    }
-
-    /// Returns a job to its place in the order.
-    pub(super) fn put_back(&self, job: Job) {
-        self.lock().insert(job);
-    }
-
-    /// Removes a job. Returns false if it has started.
-    pub(super) fn withdraw(&self, ticket: Ticket) -> bool {
-        let mut state = self.lock();
-        state.writes.remove(&ticket).or_else(|| state.reads.remove(&ticket)).is_some()
-    }
-
-    pub(super) fn take_reads(&self) -> impl Iterator<Item = Job> {
-        std::mem::take(&mut self.lock().reads).into_values()
-    }
-
-    pub(super) fn next_write(&self) -> Option<Access> {
-        self.lock().writes.first_key_value().map(|(_, job)| job.access)
-    }
-
-    pub(super) fn take_write_if(&self, fits: impl FnOnce(&Job) -> bool) -> Option<Job> {
-        self.lock().writes.first_entry().filter(|first| fits(first.get())).map(|first| first.remove())
-    }
-
-    pub(super) fn committed_at(&self) -> Option<Instant> {
-        self.lock().committed_at
-    }
-
-    pub(super) fn note_commit(&self, now: Instant) {
-        self.lock().committed_at = Some(now);
-    }
-
-    /// Waits until there is a job, or for this time. Returns false if no job will ever come.
-    pub(super) fn wait(&self, limit: Duration) -> bool {
-        let mut state = self.lock();
-        if state.is_empty() && !state.is_closed && !state.is_interrupted {
-            state.is_worker_waiting = true;
-            self.arrived.wait_for(&mut state, limit);
-            state.is_worker_waiting = false;
-        }
-        state.is_interrupted = false;
-        !(state.is_closed && state.is_empty())
-    }
-
-    /// Ends the current or the next [`wait`](Self::wait).
-    #[cfg_attr(any(test, not(target_os = "linux")), allow(dead_code))]
-    pub(super) fn interrupt(&self) {
-        self.lock().is_interrupted = true;
-        self.arrived.notify_one();
-    }
-
-    /// Refuses new jobs. The worker ends when it has done the others.
-    pub(super) fn close(&self) {
-        self.lock().is_closed = true;
-        self.arrived.notify_one();
-    }
-}
-
-
-
-
-// JOINED: Decides when the worker looks for the commits of other connections. SQLite has no notifications.
-// JOINED:
-// JOINED: A [`Bell`] reports a write to the log, but its commit shows only when the disk has it. So a ring starts quick polls, which
-// JOINED: slow down until the file is quiet. Without a bell, the worker polls all the time.
-
-const QUICK_POLL: Duration = Duration::from_millis(1);
-const USUAL_POLL: Duration = Duration::from_millis(15);
-
-/// The time without a ring after which a file is quiet, and the time between its polls.
-const QUIET_POLL: Duration = Duration::from_secs(1);
-
-pub(super) struct Polls {
-    /// `None` until a source waits, and `Some(None)` if the system has no bell.
-    bell: Option<Option<Bell>>,
+/// Decides when the worker checks for the commits of other connections. SQLite has no notifications.
+///
+/// A [`WalWatcher`] reports a write to the log, but its commit shows only when the disk has it. So such an event starts
+/// quick polls, which slow down until the file is quiet. Without a watcher, the worker polls all the time.
+struct Polls {
+    /// `None` until a source waits, and `Some(None)` if the log cannot be watched.
+    watcher: Option<Option<WalWatcher>>,
     polled_at: Instant,
-    rung_at: Instant,
-    /// The first ring after a pause.
+    fired_at: Instant,
+    /// The first event after a pause.
     busy_since: Instant,
 }
 
 impl Polls {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { bell: None, polled_at: now, rung_at: now, busy_since: now }
+    fn new(now: Instant) -> Self {
+        Self { watcher: None, polled_at: now, fired_at: now, busy_since: now }
     }
 
-    /// Returns the time of the next poll, unless the bell rings before.
-    pub(super) fn next(&self) -> Instant {
-        let interval = match self.bell {
-            Some(Some(_)) if self.polled_at > after(self.rung_at, QUIET_POLL) => QUIET_POLL,
-            Some(Some(_)) => self.polled_at.saturating_duration_since(self.busy_since).clamp(QUICK_POLL, USUAL_POLL),
+    /// Returns the time of the next poll, unless the watcher fires before.
+    fn next(&self) -> Instant {
+        let interval = match self.watcher {
+            Some(Some(_)) if self.polled_at > after(self.fired_at, QUIET_POLL) => QUIET_POLL,
+            Some(Some(_)) => {
+                self.polled_at.saturating_duration_since(self.busy_since).clamp(QUICK_POLL, USUAL_POLL)
+            }
             _ => USUAL_POLL,
         };
         after(self.polled_at, interval)
     }
 
     /// Returns true if it is time to poll.
-    pub(super) fn take_turn(&mut self, now: Instant, log: &Path, jobs: &Arc<Jobs>) -> bool {
+    fn start_poll_if_due(&mut self, now: Instant, log: &Path, jobs: &Arc<Jobs>) -> bool {
         let next = self.next();
-        let give_up = |error| tracing::debug!(target: LOG, error = %Escaped(error), "cannot watch the log; polling instead");
-        let bell = self.bell.get_or_insert_with(|| Bell::new(log, Arc::clone(jobs)).map_err(give_up).ok());
-        let has_rung = bell.as_ref().is_some_and(Bell::has_rung);
-        if has_rung && now > after(self.rung_at, 2 * USUAL_POLL) {
+        let log_fallback = |error| tracing::debug!(target: LOG, error = %Escaped(error), "cannot watch the log; polling instead");
+        let watcher = self
+            .watcher
+            .get_or_insert_with(|| WalWatcher::new(log, Arc::clone(jobs)).map_err(log_fallback).ok());
+        let has_fired = watcher.as_ref().is_some_and(WalWatcher::has_fired);
+        if has_fired && now > after(self.fired_at, 2 * USUAL_POLL) {
             self.busy_since = now;
         } else if now < next {
             return false;
         }
-        if has_rung {
-            self.rung_at = now;
-            bell.take_if(|bell| bell.arm().map_err(give_up).is_err());
+        if has_fired {
+            self.fired_at = now;
+            watcher.take_if(|watcher| watcher.arm().map_err(log_fallback).is_err());
         }
         self.polled_at = now;
         true
     }
 }
 
-
-
-
-// JOINED: Decides when the worker asks for the write lock, so that other connections get their turn.
-// JOINED:
-// JOINED: SQLite has no line of waiting writers. An application tries again every 100 ms, and fails with `SQLITE_BUSY` if a busy
-// JOINED: worker has the lock each time. So busy workers leave gaps. The wall clock places them, so all processes leave the same ones.
-
-/// The time from one gap to the next. It is no multiple of 100 ms, so an application meets a gap within 13 tries.
-const PERIOD_MS: i64 = 130;
-const GAP_MS: i64 = 20;
-
-/// The time after which a transaction takes no more jobs.
-pub(super) const LONGEST_TRANSACTION: Duration = Duration::from_millis(8);
-
-/// Blocks the thread of the worker.
-#[allow(clippy::disallowed_methods)] // it runs outside of any runtime
-pub(super) fn pause(time: Duration) {
-    std::thread::sleep(time);
-}
-
+/// Decides when the worker asks for the write lock, so that other connections can write, too.
+///
+/// SQLite has no queue of waiting writers. An application tries again every 100 ms, and fails with `SQLITE_BUSY` if a
+/// busy worker has the lock each time. So busy workers leave gaps. The wall clock places them, so all processes leave
+/// the same ones.
 #[derive(Default)]
-pub(super) struct Turns {
+struct LockPacing {
     /// The number of the current period.
     period: i64,
     /// The time in this period for which the worker had the lock, or waited for it.
@@ -452,13 +446,13 @@ pub(super) struct Turns {
     blocked_since: Option<Instant>,
 }
 
-impl Turns {
-    pub(super) fn note_use(&mut self, time: Duration) {
+impl LockPacing {
+    fn note_use(&mut self, time: Duration) {
         self.used += time;
     }
 
     /// Returns the rest of the gap, if one has just begun, and the worker was busy for most of the time since the last one.
-    pub(super) fn gap(&mut self, now_ms: i64) -> Option<Duration> {
+    fn gap(&mut self, now_ms: i64) -> Option<Duration> {
         let (period, phase) = (now_ms.div_euclid(PERIOD_MS), now_ms.rem_euclid(PERIOD_MS));
         let passed_ms =
             std::mem::replace(&mut self.period, period).abs_diff(period) * PERIOD_MS.unsigned_abs();
@@ -470,26 +464,23 @@ impl Turns {
         was_busy.then(|| Duration::from_millis((GAP_MS - phase).max(GAP_MS / 2).unsigned_abs()))
     }
 
-    /// Returns the time until the next try for a lock that another connection holds.
-    pub(super) fn blocked(&mut self, now: Instant) -> Duration {
+    /// Returns the time until the next try for a lock that another connection holds. It grows with the wait so far.
+    fn blocked(&mut self, now: Instant) -> Duration {
         let waited = now.saturating_duration_since(*self.blocked_since.get_or_insert(now));
         (waited / 16).clamp(Duration::from_micros(100), Duration::from_millis(2))
     }
 
-    pub(super) fn unblocked(&mut self) {
+    fn unblocked(&mut self) {
         self.blocked_since = None;
     }
 }
 
-
-
-
 #[test]
 fn only_a_busy_worker_leaves_a_gap() {
-    let mut turns = Turns::default();
+    let mut pacing = LockPacing::default();
     let mut gap_after = |used, now| {
-        turns.note_use(Duration::from_millis(used));
-        turns.gap(now).map(|gap| gap.as_millis())
+        pacing.note_use(Duration::from_millis(used));
+        pacing.gap(now).map(|gap| gap.as_millis())
     };
     let gaps = [(100, 129), (0, 133), (0, 134), (60, 260), (99, 450), (99, 1_300)]
         .map(|(used, now)| gap_after(used, now));

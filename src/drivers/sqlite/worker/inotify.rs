@@ -1,4 +1,6 @@
-//! Wakes the worker when a connection writes to the log, so that it need not poll a quiet file.
+//! Wakes the worker when a connection writes to the write-ahead log, so that it need not poll a quiet file.
+//!
+//! A thread blocks on an inotify descriptor. This is for Linux only, and `no_inotify.rs` must have the same methods.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -10,13 +12,10 @@ use std::thread::JoinHandle;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
 
-use super::LOG;
-use super::worker::Jobs;
+use super::{Jobs, LOG};
 
-
-
-/// Rings once after each [`arm`](Self::arm), so a busy file causes no flood. It does not open the log.
-pub(super) struct Bell {
+/// Fires once after each [`arm`](Self::arm), so a busy file causes no flood. It does not open the log.
+pub(super) struct WalWatcher {
     shared: Arc<Shared>,
     log: PathBuf,
     thread: Option<JoinHandle<()>>,
@@ -24,7 +23,8 @@ pub(super) struct Bell {
 
 struct Shared {
     events: OwnedFd,
-    has_rung: AtomicBool,
+    has_fired: AtomicBool,
+    /// True once the watcher is dropped, or reading the events has failed.
     has_ended: AtomicBool,
 }
 
@@ -34,29 +34,29 @@ impl Shared {
             if !matches!(rustix::io::read(&self.events, &mut [0; 1024]), Ok(_) | Err(Errno::INTR)) {
                 self.has_ended.store(true, SeqCst);
             }
-            self.has_rung.store(true, SeqCst);
+            self.has_fired.store(true, SeqCst);
             jobs.interrupt();
         }
     }
 }
 
-impl Bell {
-    /// Returns a bell that has rung.
+impl WalWatcher {
+    /// Returns a watcher that counts as fired, so that the worker polls once and then arms it.
     pub(super) fn new(log: &Path, jobs: Arc<Jobs>) -> std::io::Result<Self> {
         let events = inotify::init(CreateFlags::CLOEXEC)?;
-        let shared = Arc::new(Shared { events, has_rung: true.into(), has_ended: false.into() });
+        let shared = Arc::new(Shared { events, has_fired: true.into(), has_ended: false.into() });
         let listener = Arc::clone(&shared);
         let thread =
             std::thread::Builder::new().name("windlass-bell".into()).spawn(move || listener.listen(&jobs))?;
         Ok(Self { shared, log: log.to_owned(), thread: Some(thread) })
     }
 
-    pub(super) fn has_rung(&self) -> bool {
-        self.shared.has_rung.load(SeqCst)
+    pub(super) fn has_fired(&self) -> bool {
+        self.shared.has_fired.load(SeqCst)
     }
 
     pub(super) fn arm(&self) -> std::io::Result<()> {
-        self.shared.has_rung.store(false, SeqCst);
+        self.shared.has_fired.store(false, SeqCst);
         if self.shared.has_ended.load(SeqCst) {
             return Err(std::io::Error::other("failed to watch the database file for changes"));
         }
@@ -65,7 +65,7 @@ impl Bell {
     }
 }
 
-impl Drop for Bell {
+impl Drop for WalWatcher {
     fn drop(&mut self) {
         self.shared.has_ended.store(true, SeqCst);
         // Removing a watch causes an event, which ends the read of the thread. The log may be gone, so this uses the root.

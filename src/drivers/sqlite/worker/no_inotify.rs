@@ -1,20 +1,20 @@
-//! Stands in for `bell.rs` on systems without inotify. The worker polls there.
+//! Stands in for `inotify.rs` on other systems than Linux, and in unit tests. No watcher can be created, so the worker
+//! polls.
 
 use std::io::{ErrorKind, Result};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::worker::Jobs;
+use super::Jobs;
 
+pub(super) enum WalWatcher {}
 
-pub(super) enum Bell {}
-
-impl Bell {
+impl WalWatcher {
     pub(super) fn new(_: &Path, _: Arc<Jobs>) -> Result<Self> {
         Err(ErrorKind::Unsupported.into())
     }
 
-    pub(super) fn has_rung(&self) -> bool {
+    pub(super) fn has_fired(&self) -> bool {
         match *self {}
     }
 
