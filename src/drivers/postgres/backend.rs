@@ -261,7 +261,7 @@ impl Backend for PostgresBackend {
     }
 
     fn migrate(&self, lock_wait: Duration) -> BoxFuture<'_, Result<Option<Migration>>> {
-        Box::pin(async move { schema::migration::migrate(&self.server, lock_wait).await.map(Some) })
+        Box::pin(async move { schema::migrate(&self.server, lock_wait).await.map(Some) })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

@@ -192,14 +192,17 @@ pub(super) struct Profile {
 impl Profile {
     /// With a higher isolation level, consumers would fail because of each other. The second timeout frees the locks
     /// if the network fails just before the commit.
-    pub(super) fn new(timeout: Duration) -> Self {
-        let server_timeout =
-            timeout.saturating_sub(MARGIN).max(timeout / 2).as_millis().clamp(1, i32::MAX as u128);
+    pub(super) fn new(client_timeout: Duration) -> Self {
+        let timeout = client_timeout
+            .saturating_sub(MARGIN)
+            .max(client_timeout / 2)
+            .as_millis()
+            .clamp(1, i32::MAX as u128);
         let begin = format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {server_timeout}; \
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {timeout}; \
              SET LOCAL idle_in_transaction_session_timeout = 10000"
         );
-        Self { begin, timeout }
+        Self { begin, timeout: client_timeout }
     }
 
     /// Runs a single statement with the settings of the session. That costs the server less.
