@@ -6,16 +6,14 @@
 mod arguments;
 mod backend;
 mod checks;
-mod clock;
 mod conflict;
 mod dead_letters;
 mod driver;
-mod exchange;
 mod history;
 #[cfg(feature = "crash-test")]
 mod interceptor;
 mod once;
-mod requests;
+mod queue;
 mod store;
 
 use std::collections::BTreeSet;
@@ -23,22 +21,16 @@ use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-pub use history::{Ending, History, HistoryEntry};
-#[cfg(feature = "crash-test")]
-pub(crate) use interceptor::Interceptor;
-pub use store::Operation;
-
 use self::backend::Connection;
-use self::clock::RuntimeClock;
-pub(crate) use self::driver::MemoryDriver;
-use self::store::{Queue, Store};
+use self::queue::Queue;
+use self::store::Store;
 use crate::broker::{Broker, QueueStats};
-use crate::clock::{Clock, until};
+use crate::clock::{Clock, Sleep, SystemClock, until};
 use crate::codec::queue::dead_letter_queue;
 use crate::drivers::shared::calls::Calls;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
@@ -48,6 +40,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
 use crate::source::{MessageSource, describe};
+
+pub use history::{Ending, History, HistoryEntry};
+#[cfg(feature = "crash-test")]
+pub(crate) use interceptor::Interceptor;
+pub use queue::Operation;
+
+pub(crate) use self::driver::MemoryDriver;
 
 /// Opens `memory:`.
 pub(crate) async fn connect(mut endpoint: Endpoint) -> Result<Broker> {
@@ -78,13 +77,15 @@ fn find_kind(broker: &str) -> Result<BrokerKind> {
 #[derive(Clone)]
 pub struct MemoryBroker(Arc<Shared>);
 
+/// The state that all handles, connections and sources of one broker share.
 struct Shared {
     clock: Arc<dyn Clock>,
     /// The imitated broker, or the memory broker itself.
     kind: BrokerKind,
     store: Mutex<Store>,
-    /// Each call has the queues of its request.
+    /// The requests that wait for a reply, each with the queues to which it was routed.
     calls: Arc<Calls<BTreeSet<String>>>,
+    /// Notified after each change that can make a message available. Wakes sources and [`MemoryQueue::until`].
     changed: Notify,
     /// True after the first call of [`MemoryQueue::until`]. Before that, receiving a message notifies no task.
     is_watched: AtomicBool,
@@ -136,7 +137,7 @@ impl MemoryBroker {
         Arc::new(Engine::new(driver, clock))
     }
 
-    /// Runs `store`, which publishes a message.
+    /// Runs `store`, which publishes a message. A crash test can delay it, or make it fail before or afterwards.
     #[cfg_attr(not(feature = "crash-test"), allow(unused_variables))]
     async fn publishing<T>(&self, destination: &str, store: impl FnOnce() -> Result<T>) -> Result<T> {
         #[cfg(feature = "crash-test")]
@@ -376,5 +377,34 @@ impl MemoryQueue {
 impl fmt::Debug for MemoryQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryQueue").field("name", &self.name).field("stats", &self.stats()).finish()
+    }
+}
+
+/// The default clock, which is the time of tokio. Unlike those of [`SystemClock`], its dates also follow a test that
+/// has paused that time.
+#[derive(Debug)]
+struct RuntimeClock {
+    start: Instant,
+    wall_at_start: SystemTime,
+}
+
+impl RuntimeClock {
+    fn new() -> Self {
+        Self { start: SystemClock.now(), wall_at_start: SystemClock.wall() }
+    }
+}
+
+impl Clock for RuntimeClock {
+    fn now(&self) -> Instant {
+        SystemClock.now()
+    }
+
+    fn wall(&self) -> SystemTime {
+        let passed = self.now().saturating_duration_since(self.start);
+        self.wall_at_start.checked_add(passed).unwrap_or(self.wall_at_start)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Sleep {
+        SystemClock.sleep_until(deadline)
     }
 }
