@@ -51,7 +51,7 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     /// Waits like [`sleep`](Self::sleep), as the timeout of other work. The caller still waits for that work, so a
     /// controlled clock does not count it as asleep.
     #[doc(hidden)]
-    fn time_limit(&self, duration: Duration) -> Sleep {
+    fn timeout(&self, duration: Duration) -> Sleep {
         self.sleep(duration)
     }
 
@@ -115,7 +115,7 @@ pub async fn within<F: Future>(clock: &dyn Clock, limit: Duration, work: F) -> O
     if let Poll::Ready(output) = poll!(work.as_mut()) {
         return Some(output);
     }
-    match future::select(work, clock.time_limit(limit)).await {
+    match future::select(work, clock.timeout(limit)).await {
         Either::Left((output, _)) => Some(output),
         Either::Right(((), _)) => None,
     }

@@ -538,7 +538,7 @@ impl Message {
     }
 
     /// Marks a message that the memory broker requeues, so that it counts as [redelivered](Self::redelivered).
-    pub(crate) fn put_back(self) -> Self {
+    pub(crate) fn into_requeued(self) -> Self {
         Self { was_requeued: true, ..self }
     }
 

@@ -341,7 +341,7 @@ impl Clock for ControlledClock {
         self.begin_sleep(deadline, false)
     }
 
-    fn time_limit(&self, duration: Duration) -> Sleep {
+    fn timeout(&self, duration: Duration) -> Sleep {
         self.begin_sleep(after(self.now(), duration), true)
     }
 

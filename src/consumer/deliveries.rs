@@ -22,7 +22,7 @@ use crate::codec::Codec;
 use crate::codec::queue::is_dead_letter_queue;
 use crate::error::{BoxError, Result};
 use crate::handler::retry_policy::RetryPolicy;
-use crate::handler::unknown_kinds::Sighting;
+use crate::handler::unknown_kinds::Occurrence;
 use crate::handler::{Decoder, Done, HandlerError};
 use crate::message::Message;
 use crate::source::{MessageSource, Nack, ReceiveGuard, Settlement, adapt_for_stream};
@@ -304,7 +304,7 @@ impl Receiver {
         loop {
             let mut started = self.stream.next(&mut self.buffer).await?;
             if !started.is_refused() {
-                let decoded = match decoder.check_kind(started.message(), || self.sighting()) {
+                let decoded = match decoder.check_kind(started.message(), || self.occurrence()) {
                     Ok(()) => decoder.decode(started.message()).await,
                     Err(unknown) => Err(unknown),
                 };
@@ -327,9 +327,9 @@ impl Receiver {
         }
     }
 
-    fn sighting(&self) -> Sighting<'_> {
+    fn occurrence(&self) -> Occurrence<'_> {
         let source = self.stream.source();
-        Sighting {
+        Occurrence {
             queue: source.queue_name(),
             now: source.clock().now(),
             has_exact_attempts: source.capabilities().exact_attempts,

@@ -114,7 +114,7 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
         in_flight.call.is_made = true;
         if !control.rules.reader.is_stream {
             let mut record = Record::new(control.system, Some((in_flight.since, now)));
-            record.is_line_full = in_flight.place.route_slot == RouteSlot::Refused;
+            record.is_queue_full = in_flight.place.route_slot == RouteSlot::Refused;
             let record = record.shared(state.last_record.take());
             let call = Arc::clone(first.get_or_insert_with(|| Arc::clone(&record)));
             in_flight.call.record = Some(record);

@@ -30,7 +30,7 @@ pub(super) async fn run(control: Arc<Control>, limits: Vec<SharedLimit>) {
     loop {
         control.until(|view| view.lacks_permits || is_stopping(view)).await;
         if control.read(|state| is_stopping(state.view)) {
-            return hand_back(&control, &limits).await;
+            return refund_unused(&control, &limits).await;
         }
         match reserve(&control, &limits).await {
             Ok(()) => failures = 0,
@@ -48,10 +48,10 @@ fn is_stopping(view: View) -> bool {
 }
 
 /// Returns the slots of calls that have not started, such as those of a daily quota that wait for a faster limit.
-async fn hand_back(control: &Control, limits: &[SharedLimit]) {
+async fn refund_unused(control: &Control, limits: &[SharedLimit]) {
     for (index, limit) in limits.iter().enumerate() {
         let request =
-            control.update(|state, now| state.scheduler.rates.shared.as_mut()?.hand_back(index, now));
+            control.update(|state, now| state.scheduler.rates.shared.as_mut()?.refund_unused(index, now));
         let Some(request) = request else { continue };
         if let Err(error) = limit.reserve(request, &*control.clock).await {
             tracing::info!(

@@ -29,17 +29,43 @@ use tokio::sync::Notify;
 use self::backend::Connection;
 use self::queue::Queue;
 use self::store::Store;
+use crate::broker::backend::{BrokerFacts, LiveFacts};
 use crate::broker::{Broker, QueueStats};
 use crate::clock::{Clock, Sleep, SystemClock, until};
 use crate::codec::queue::dead_letter_queue;
+use crate::drivers::rabbitmq::facts::MAX_EXPIRATION;
 use crate::drivers::shared::calls::Calls;
 use crate::drivers::shared::connecting::endpoint::Endpoint;
-use crate::drivers::shared::facts::BrokerKind;
+use crate::drivers::shared::facts::{BrokerKind, HeaderFormat, Keying, Routing, usual};
+use crate::engine::RetryStore;
 use crate::engine::{Driver, Engine};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::network::url::invalid;
 use crate::source::{MessageSource, describe};
+
+impl BrokerKind {
+    /// Accepts the options of the broker in production, so that a test can use them.
+    pub(crate) const MEMORY: Self = Self {
+        has_topologies: true,
+        has_topics: true,
+        routing: Routing::Exchanges,
+        retry_store: RetryStore::Message,
+        header_format: HeaderFormat::Native,
+        keying: Keying::Stored,
+        has_latest_only: true,
+        ..Self::new(BrokerFacts {
+            has_groups: true,
+            has_native_dead_letters: true,
+            has_body: |_| true,
+            has_priorities: true,
+            has_requests: true,
+            has_consumer_tags: true,
+            max_expiration: Some(MAX_EXPIRATION),
+            ..usual("memory", LiveFacts::ALL)
+        })
+    };
+}
 
 pub use history::{Ending, History, HistoryEntry};
 #[cfg(feature = "crash-test")]

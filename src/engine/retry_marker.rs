@@ -1,7 +1,7 @@
 //! The contents of a [retry marker](super::RetryStore::Marker): one value for each queue, which stores the attempts of the
 //! retries that wait in a process. Does no I/O. `retries.rs` reads and writes it through the driver.
 //!
-//! A marker has one line for each retry: the [name](Message::lasting_name) of its message in hexadecimal, the attempt, and
+//! A marker has one line for each retry: the [name](Message::stable_hash) of its message in hexadecimal, the attempt, and
 //! the Unix time in milliseconds at which that is due. Other lines are ignored.
 //!
 //! A missing line only costs further attempts, whereas a wrong one would take retries from a message. Equal messages share a
@@ -29,7 +29,7 @@ const MAX_LINES: usize = 70_000;
 /// The shortest time between two reads. The messages of a process that stops arrive in many fetches.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The [hash](Message::lasting_name) by which a message is recognized in its next delivery.
+/// The [hash](Message::stable_hash) by which a message is recognized in its next delivery.
 type Name = u128;
 
 /// The lines to write, and with `None` those to remove.
@@ -95,7 +95,7 @@ impl RetryMarker {
             Vec::from_iter(free.map(|(name, _)| *name)).into_iter().for_each(|name| self.remove(name));
             return None;
         }
-        let name = message.lasting_name();
+        let name = message.stable_hash();
         let retry = self.lines.get(&name).filter(|line| line.holder.is_none())?.retry;
         if message.has_returned() {
             return Some(retry);
@@ -106,7 +106,7 @@ impl RetryMarker {
 
     /// Gives the line of a message to its delivery.
     pub(super) fn hold(&mut self, message: &Message, number: u64) {
-        let name = message.lasting_name();
+        let name = message.stable_hash();
         if let Some(line) = self.lines.get_mut(&name) {
             line.holder = Some(number);
             self.held.insert(number, name);
@@ -119,7 +119,7 @@ impl RetryMarker {
 
     /// Records the next attempt of a delivery.
     pub(super) fn set(&mut self, message: &Message, number: u64, retry: WaitingRetry) {
-        let name = self.held.get(&number).copied().unwrap_or_else(|| message.lasting_name());
+        let name = self.held.get(&number).copied().unwrap_or_else(|| message.stable_hash());
         let earlier = self.lines.insert(name, Line { retry, holder: Some(number), is_own: true });
         if let Some(holder) = earlier.and_then(|line| line.holder) {
             self.held.remove(&holder);

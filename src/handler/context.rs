@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::HandlerError;
 use super::event::Record;
 use super::routes::Found;
-use super::unknown_kinds::Sighting;
+use super::unknown_kinds::Occurrence;
 use crate::broker::Broker;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
@@ -133,9 +133,9 @@ impl Context {
     }
 
     /// Returns the queue and the time to record if the kind of the message is unknown.
-    pub(crate) fn sighting(&self) -> Sighting<'_> {
+    pub(crate) fn occurrence(&self) -> Occurrence<'_> {
         let Origin { queue, clock, has_exact_attempts, .. } = &*self.origin;
-        Sighting { queue, now: clock.now(), has_exact_attempts: *has_exact_attempts }
+        Occurrence { queue, now: clock.now(), has_exact_attempts: *has_exact_attempts }
     }
 
     /// Records whether a router has passed the message to a handler.

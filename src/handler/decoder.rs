@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use super::context::Context;
 use super::error::{HandlerError, chain};
 use super::guard::caught;
-use super::unknown_kinds::{Sighting, UnknownKinds};
+use super::unknown_kinds::{Occurrence, UnknownKinds};
 use crate::codec::Codec;
 use crate::error::{BoxError, Error, ErrorKind};
 use crate::message::Message;
@@ -65,18 +65,20 @@ impl<T: 'static> Decoder<T> {
     pub(crate) fn check_kind<'a>(
         &self,
         message: &Message,
-        sighting: impl FnOnce() -> Sighting<'a>,
+        occurrence: impl FnOnce() -> Occurrence<'a>,
     ) -> Result<(), HandlerError> {
         let Self::Waiting(_, Some(only)) = self else { return Ok(()) };
         match message.kind() {
-            Some(kind) if kind != only.kind && !kind.is_empty() => Err(only.others.refuse(kind, sighting())),
+            Some(kind) if kind != only.kind && !kind.is_empty() => {
+                Err(only.others.refuse(kind, occurrence()))
+            }
             _ => Ok(()),
         }
     }
 
     /// Returns the payload for a consumer, after a [check of the kind](Self::check_kind).
     pub(crate) async fn decode_for(&self, context: &Context) -> Result<T, HandlerError> {
-        self.check_kind(context.message(), || context.sighting())?;
+        self.check_kind(context.message(), || context.occurrence())?;
         self.unless_expired(self.decode(context.message()).await, context)
     }
 

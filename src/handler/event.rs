@@ -130,7 +130,7 @@ pub(crate) struct Record {
     /// False if a router has called no handler, because the message has no route or no valid payload.
     pub(super) is_handled: AtomicBool,
     /// True if the consumer already holds as many messages for the route as its concurrency limit allows to wait.
-    pub(crate) is_line_full: bool,
+    pub(crate) is_queue_full: bool,
     /// True if the consumer has cancelled the token, because the broker has taken a message back.
     is_revoked: AtomicBool,
     /// True if the program has asked for the token, in this call or in one that is forked from it.
@@ -158,7 +158,7 @@ impl Record {
             notes: OnceLock::new(),
             token: OnceLock::new(),
             is_handled: AtomicBool::new(true),
-            is_line_full: false,
+            is_queue_full: false,
             is_revoked: AtomicBool::new(false),
             is_token_watched: AtomicBool::new(false),
             outer: None,

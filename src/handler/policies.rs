@@ -137,7 +137,7 @@ impl<H: Handler<T>, T: Send + 'static> WithPolicies<H, T> {
         let _permit = match &self.limit {
             Some(limit) => {
                 context.record().begin_wait(context.clock().now());
-                let entering = limit.enter(self.drop_oldest, context.record().is_line_full);
+                let entering = limit.enter(self.drop_oldest, context.record().is_queue_full);
                 let permit = context.token().run_until_cancelled(entering).await;
                 context.record().end_wait(context.clock().now());
                 Some(permit.ok_or(HandlerError::NotRunning)??)

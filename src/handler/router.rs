@@ -300,11 +300,11 @@ impl<S, O: Send + 'static> Router<S, O> {
         };
         match (kind, self.ignore, &self.fallback) {
             (Ok(kind), Some(output), _) => {
-                self.unknown.ignore(&kind, context.sighting());
+                self.unknown.ignore(&kind, context.occurrence());
                 Ok(output())
             }
             (_, _, Some(fallback)) => fallback.call(context, None).await,
-            (Ok(kind), None, None) => Err(self.unknown.refuse(&kind, context.sighting())),
+            (Ok(kind), None, None) => Err(self.unknown.refuse(&kind, context.occurrence())),
             (Err(reason), _, None) => Err(HandlerError::invalid_input(reason)),
         }
     }

@@ -34,7 +34,7 @@ pub(crate) struct UnknownKinds {
 }
 
 /// The queue and the time at which a message of an unknown kind is seen.
-pub(crate) struct Sighting<'a> {
+pub(crate) struct Occurrence<'a> {
     pub(crate) queue: &'a str,
     pub(crate) now: Instant,
     /// False if the broker counts each delivery as an attempt.
@@ -84,7 +84,7 @@ impl UnknownKinds {
     }
 
     #[cfg(feature = "json")]
-    pub(crate) fn ignore(&self, kind: &str, Sighting { queue, now, .. }: Sighting<'_>) {
+    pub(crate) fn ignore(&self, kind: &str, Occurrence { queue, now, .. }: Occurrence<'_>) {
         let kind = cut_kind(kind);
         if self.note(kind, now).1 {
             tracing::info!(
@@ -95,18 +95,18 @@ impl UnknownKinds {
     }
 
     /// Returns the error that postpones or dead-letters a message of this kind.
-    pub(crate) fn refuse(&self, kind: &str, sighting: Sighting<'_>) -> HandlerError {
+    pub(crate) fn refuse(&self, kind: &str, occurrence: Occurrence<'_>) -> HandlerError {
         let kind = cut_kind(kind);
-        let (age, is_new) = self.note(kind, sighting.now);
+        let (age, is_new) = self.note(kind, occurrence.now);
         if is_new {
             tracing::warn!(
-                target: LOG, queue = sighting.queue, kind,
+                target: LOG, queue = occurrence.queue, kind,
                 "no route for this message kind, so its messages are postponed for up to 10 minutes and then \
                  dead-lettered; {}",
                 self.fix
             );
         }
-        let delay = delay(age, sighting.has_exact_attempts);
+        let delay = delay(age, occurrence.has_exact_attempts);
         HandlerError::UnknownKind {
             kind: kind.to_owned(),
             retry_after: (age < GRACE_PERIOD).then_some(delay),

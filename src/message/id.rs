@@ -8,7 +8,7 @@
 //! | hash | used to | may its algorithm change? |
 //! |---|---|---|
 //! | `quick_hash`, `fingerprint`, `content_hash` | recognize a message within one process | yes |
-//! | `lasting_name` | name a message for other processes and later versions | no, it is stored |
+//! | `stable_hash` | name a message for other processes and later versions | no, it is stored |
 //! | `content_digest`, [`Digest`] | derive the ids of forwarded messages, and the keys of an inbox | no, or duplicates go unnoticed |
 
 use std::borrow::Cow;
@@ -311,7 +311,7 @@ impl Message {
     /// Returns a hash that all deliveries of this message share. It is stored, so it must never change.
     ///
     /// It includes the body, because publishers may use an id twice. Without an id, the headers help to tell messages apart.
-    pub(crate) fn lasting_name(&self) -> u128 {
+    pub(crate) fn stable_hash(&self) -> u128 {
         let add = |name: Uuid, part: &[u8]| Uuid::new_v5(&name, part);
         let published_at = self.metadata::<Properties>().and_then(|properties| properties.timestamp);
         let mut name = add(add(Uuid::nil(), self.body()), &published_at.unwrap_or(0).to_be_bytes());
@@ -454,7 +454,7 @@ mod tests {
     fn a_message_without_an_id_has_the_same_name_in_each_delivery() {
         let name = |tenant: i64, returns: i64| {
             let message = Message::without_id("{}".into(), returns > 0).with_header("tenant", tenant);
-            message.with_header("x-delivery-count", returns).lasting_name()
+            message.with_header("x-delivery-count", returns).stable_hash()
         };
         assert_eq!(name(7, 0), name(7, 1));
         assert_ne!(name(7, 1), name(8, 1));

@@ -110,7 +110,8 @@ impl SourceOptions {
         self
     }
 
-    pub(crate) fn dead_letter_broker(&self) -> Option<&Broker> {
+    /// Returns the broker of [`with_dead_letter_broker`](Self::with_dead_letter_broker).
+    pub fn dead_letter_broker(&self) -> Option<&Broker> {
         self.dead_letter_broker.as_ref().map(|other| &other.0)
     }
 

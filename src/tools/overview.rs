@@ -52,7 +52,7 @@ use self::tracker::{Signs, Tracker};
 use super::dead_letters::{DeadLetters, Location};
 use super::live::WaitingMessages;
 use crate::broker::backend::{
-    Estimates, KeyCounts, Presence, Purpose, Remark, Report, RetryPlace, Survey, Threatened,
+    Estimates, KeyCounts, PolicyWarning, Presence, Purpose, Remark, Report, RetryPlace, Survey,
 };
 use crate::broker::{Broker, ListedQueue};
 use crate::codec::queue::{dead_letter_queue, origin_of};
@@ -420,14 +420,15 @@ impl Entry {
             ..Signs::default()
         };
         let is_final = has_letters_of_others || purpose == Purpose::Log;
-        let remark =
-            survey.remark.or_else(|| Some(Remark::Other(self.threatened(own_report, is_final)?.to_string())));
+        let remark = survey
+            .remark
+            .or_else(|| Some(Remark::Other(self.policy_warning(own_report, is_final)?.to_string())));
         Ok(Counted { counts, signs, remark, keys: survey.keys })
     }
 
     /// Returns the RabbitMQ policies that threaten the messages, dead letters or retries of the queue. `is_final` is
     /// true for a dead-letter queue or a stream, which has no retries.
-    fn threatened(&self, dead_report: Option<&Report>, is_final: bool) -> Option<Threatened> {
+    fn policy_warning(&self, dead_report: Option<&Report>, is_final: bool) -> Option<PolicyWarning> {
         let report = self.queue.report.as_ref()?;
         // The queue of another application will never get a wait queue, so a policy that would match one does no harm.
         let is_used =
@@ -443,9 +444,9 @@ impl Entry {
             None => &[],
         };
         if needs_queues {
-            Threatened::of(&report.hazards.of_queue, dead_letters, &report.hazards.of_wait_queues)
+            PolicyWarning::of(&report.hazards.of_queue, dead_letters, &report.hazards.of_wait_queues)
         } else {
-            Threatened::of(&[], dead_letters, &[])
+            PolicyWarning::of(&[], dead_letters, &[])
         }
     }
 

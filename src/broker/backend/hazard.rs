@@ -60,13 +60,13 @@ impl Limit {
 /// The hazards of a queue, its dead-letter queue and its wait queues. The text does not name the queue, so that a tool can
 /// print it once for all queues that a policy matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Threatened {
+pub(crate) struct PolicyWarning {
     queue: Vec<Hazard>,
     dead_letters: Vec<Hazard>,
     waits: Vec<Hazard>,
 }
 
-impl Threatened {
+impl PolicyWarning {
     /// Returns `None` without any hazard.
     pub(crate) fn of(queue: &[Hazard], dead_letters: &[Hazard], waits: &[Hazard]) -> Option<Self> {
         let is_safe = queue.is_empty() && dead_letters.is_empty() && waits.is_empty();
@@ -107,7 +107,7 @@ impl Threatened {
     }
 }
 
-impl fmt::Display for Threatened {
+impl fmt::Display for PolicyWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut all = Vec::new();
         for hazard in self.queue.iter().chain(&self.dead_letters).chain(&self.waits) {
@@ -165,7 +165,7 @@ fn the_warning_about_an_old_age_limit_says_that_existing_dead_letters_still_expi
             limit,
             value: 1_000,
         };
-        let text = Threatened::of(&[], &[hazard], &[]).unwrap().to_string();
+        let text = PolicyWarning::of(&[], &[hazard], &[]).unwrap().to_string();
         assert_eq!(text.contains("still expire"), expires, "{text}");
     }
 }

@@ -147,7 +147,7 @@ impl Slots {
     }
 
     /// Gives up all unused slots. Returns the request that hands them back, if there are any.
-    pub(super) fn hand_back(&mut self, now: Instant) -> Option<Reservation> {
+    pub(super) fn refund_unused(&mut self, now: Instant) -> Option<Reservation> {
         while let Some(slot) = self.unused.pop_front() {
             self.mark_for_refund(slot);
         }
@@ -444,8 +444,8 @@ impl Permits {
     }
 
     /// Returns the request that hands back the unused slots of the limit with this index, if there are any.
-    pub(crate) fn hand_back(&mut self, limit: usize, now: Instant) -> Option<Reservation> {
-        self.limits[limit].hand_back(now)
+    pub(crate) fn refund_unused(&mut self, limit: usize, now: Instant) -> Option<Reservation> {
+        self.limits[limit].refund_unused(now)
     }
 
     pub(crate) fn add(&mut self, limit: usize, reply: &Reply) {

@@ -539,7 +539,7 @@ impl Queue {
 
     /// Returns a delivered message to its position.
     fn reinsert(&mut self, mut stored: Stored) {
-        stored.message = stored.message.put_back();
+        stored.message = stored.message.into_requeued();
         if self.counts_deliveries {
             // The broker cannot distinguish a crash from a retry.
             let attempt = stored.message.attempt().saturating_add(1);

@@ -25,7 +25,7 @@ use crate::broker::backend::PublishOnce;
 use crate::broker::{Once, Published};
 use crate::clock::backoff::Backoff;
 use crate::clock::{Clock, LONGEST_WAIT, SystemClock, after};
-use crate::drivers::shared::publishing::batcher::{Batcher, Item, Limits, Outlet};
+use crate::drivers::shared::publishing::batcher::{BatchSink, Batcher, Item, Limits};
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::message::Message;
@@ -108,7 +108,7 @@ pub(super) struct Publisher {
     pub(super) waiters: Arc<Waiters>,
 }
 
-impl Outlet for Publisher {
+impl BatchSink for Publisher {
     type Item = NewRow;
     type Link = Arc<Session>;
 
@@ -156,7 +156,7 @@ impl Outlet for Publisher {
 /// Sends each batch in one transaction, so that all subscribers get a message, or none.
 pub(super) struct Broadcaster(pub(super) Publisher);
 
-impl Outlet for Broadcaster {
+impl BatchSink for Broadcaster {
     type Item = NewRow;
     type Link = Arc<Session>;
 
@@ -280,7 +280,7 @@ impl OnceSender {
     }
 }
 
-impl Outlet for OnceSender {
+impl BatchSink for OnceSender {
     type Item = Arc<OnceRow>;
     type Link = Arc<Session>;
 

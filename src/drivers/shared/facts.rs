@@ -1,7 +1,7 @@
 //! The abilities and the fixed limits of each kind of broker.
 //!
 //! The memory broker imitates a broker with these values, so they depend on no feature. A limit belongs here only if no
-//! setting can raise it.
+//! setting can raise it. The facts of RabbitMQ are in `rabbitmq::facts`, and those of the memory broker in `memory`.
 
 mod bullmq;
 mod headers;
@@ -49,7 +49,7 @@ impl WaitQueues {
     }
 }
 
-/// The way in which messages return to their queue.
+/// How messages return to their queue.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Returning {
     /// True if a requeued message loses its place.
@@ -61,8 +61,9 @@ pub(crate) struct Returning {
 }
 
 impl Returning {
-    const USUAL: Self = Self { requeues_at_end: false, retries_overtake: false, leaves_no_mark: false };
-    const OVERTAKING: Self = Self { retries_overtake: true, ..Self::USUAL };
+    pub(in crate::drivers) const USUAL: Self =
+        Self { requeues_at_end: false, retries_overtake: false, leaves_no_mark: false };
+    pub(in crate::drivers) const OVERTAKING: Self = Self { retries_overtake: true, ..Self::USUAL };
 }
 
 /// A kind of broker, as the memory broker imitates it. The backend of the real one reports only its `facts`.
@@ -106,79 +107,11 @@ pub(crate) struct BrokerKind {
 }
 
 /// Returns the facts of a broker with delays, deduplication and dead-letter queues.
-const fn usual(system: &'static str, live: LiveFacts) -> BrokerFacts {
+pub(in crate::drivers) const fn usual(system: &'static str, live: LiveFacts) -> BrokerFacts {
     BrokerFacts { has_delays: true, has_dead_letter_queues: true, live, ..BrokerFacts::new(system) }
 }
 
 impl BrokerKind {
-    /// Accepts the options of the broker in production, so that a test can use them.
-    pub(crate) const MEMORY: Self = Self {
-        has_topologies: true,
-        has_topics: true,
-        routing: Routing::Exchanges,
-        retry_store: RetryStore::Message,
-        header_format: HeaderFormat::Native,
-        keying: Keying::Stored,
-        has_latest_only: true,
-        ..Self::new(BrokerFacts {
-            has_groups: true,
-            has_native_dead_letters: true,
-            has_body: |_| true,
-            has_priorities: true,
-            has_requests: true,
-            has_consumer_tags: true,
-            max_expiration: Some(crate::drivers::rabbitmq::facts::MAX_EXPIRATION),
-            ..usual("memory", LiveFacts::ALL)
-        })
-    };
-
-    pub(crate) const AMQP10: Self = Self {
-        feature: "amqp10",
-        has_topics: true,
-        has_queue_list: false,
-        routing: Routing::Exchanges,
-        check_new_name: crate::drivers::rabbitmq::facts::check_new_name,
-        check_key: crate::drivers::rabbitmq::facts::check_key,
-        returning: Returning::OVERTAKING,
-        wait_queues: WaitQueues::ForExclusive,
-        retry_limits: RetryLimits { has_consumer_timeout: true, ..RetryLimits::NONE },
-        retry_store: RetryStore::Marker,
-        header_format: HeaderFormat::Amqp10,
-        keying: Keying::OtherProtocol,
-        ..Self::new(BrokerFacts {
-            has_delays: false,
-            has_priorities: true,
-            has_priority_property: true,
-            has_native_dead_letters: true,
-            check_window: |_, _| Err(cannot_deduplicate()),
-            check_size: |message| {
-                let fix = "send a smaller message, because RabbitMQ cannot be configured to allow more";
-                check_size("publish", message.body().len(), 512 << 20, fix)
-            },
-            max_expiration: Some(crate::drivers::rabbitmq::facts::MAX_TTL),
-            ..usual("rabbitmq", live::AMQP10)
-        })
-    };
-
-    pub(crate) const RABBITMQ: Self = Self {
-        facts: BrokerFacts {
-            has_delays: true,
-            check_name: crate::drivers::rabbitmq::facts::check_name,
-            max_expiration: Some(crate::drivers::rabbitmq::facts::MAX_EXPIRATION),
-            live: live::RABBITMQ,
-            has_requests: true,
-            has_consumer_tags: true,
-            ..Self::AMQP10.facts
-        },
-        feature: "rabbitmq",
-        has_topologies: true,
-        returning: Returning::USUAL,
-        wait_queues: WaitQueues::ForAll,
-        header_format: HeaderFormat::Amqp,
-        keying: Keying::SingleConsumer,
-        ..Self::AMQP10
-    };
-
     pub(crate) const KAFKA: Self = Self {
         returning: Returning { leaves_no_mark: true, ..Returning::OVERTAKING },
         retry_store: RetryStore::Position,
@@ -290,7 +223,7 @@ impl BrokerKind {
     };
 
     /// Returns a kind of broker with plain queues.
-    const fn new(facts: BrokerFacts) -> Self {
+    pub(in crate::drivers) const fn new(facts: BrokerFacts) -> Self {
         Self {
             facts,
             feature: facts.system,

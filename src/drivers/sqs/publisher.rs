@@ -27,7 +27,7 @@ use super::names::Name;
 use super::queue::Queue;
 use crate::clock::{Clock, SystemClock, after};
 use crate::codec::queue::{is_dead_letter_queue, missing};
-use crate::drivers::shared::publishing::batcher::{Batcher, Item, Limits, Outlet};
+use crate::drivers::shared::publishing::batcher::{BatchSink, Batcher, Item, Limits};
 use crate::drivers::shared::publishing::deduplication::deduplication_id;
 use crate::drivers::shared::publishing::size::check_size;
 use crate::error::{Error, ErrorKind, Result};
@@ -429,7 +429,7 @@ fn no_id() -> Error {
     )
 }
 
-impl Outlet for Sender {
+impl BatchSink for Sender {
     type Item = Outgoing;
     /// The URL of the queue.
     type Link = String;

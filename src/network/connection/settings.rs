@@ -142,6 +142,7 @@ impl Settings {
                     return Err(error.with_fix("unknown environment variable", Fix::LookUpVariables));
                 }
                 tracing::warn!(
+                    target: "windlass::connection::settings",
                     variable,
                     "ignoring an unknown environment variable; for the valid names, see `windlass --help` or \
                      the API docs of `Settings`"

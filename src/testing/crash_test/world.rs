@@ -688,7 +688,7 @@ impl Clock for RunClock {
 
     /// Does not count as a sleep. The call waits for its work, and skipping ahead would end each real request with a
     /// timeout.
-    fn time_limit(&self, duration: Duration) -> Sleep {
+    fn timeout(&self, duration: Duration) -> Sleep {
         self.0.sleep(duration)
     }
 

@@ -646,7 +646,7 @@ impl Subscription {
     /// Returns a fetched message to `pushed`, in the order of its tag. It stays unsettled for the broker.
     pub(super) fn restore(&mut self, message: &Message, token: &Token) {
         self.acks.set_in_use(token.tag, false);
-        self.pushed.restore(message.clone().put_back(), token.clone(), |other| other.tag < token.tag);
+        self.pushed.restore(message.clone().into_requeued(), token.clone(), |other| other.tag < token.tag);
         self.signals.fetching.wake();
     }
 

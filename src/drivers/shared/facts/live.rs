@@ -15,31 +15,6 @@ pub(super) const BULLMQ: LiveFacts = LiveFacts {
 
 pub(super) const NATS: LiveFacts = LiveFacts { retries: RetryPlace::InFlight, ..LiveFacts::ALL };
 
-pub(super) const RABBITMQ: LiveFacts = LiveFacts {
-    no_listing: Some(
-        "RabbitMQ cannot show a message without delivering it, which delays consumers and can reorder the \
-         queue; count the messages instead",
-    ),
-    no_changes: Some(
-        "RabbitMQ cannot change or delete individual messages in a queue; empty the queue, or move its \
-         messages",
-    ),
-    emptying: Emptying::AtOnce {
-        takes_all: false,
-        caveat: "messages that arrive before you confirm will also be deleted",
-    },
-    lists_in_flight: false,
-    has_partial_stats: true,
-    sorts_by_priority: true,
-    has_dead_letter_exchanges: true,
-    retries: RetryPlace::WaitQueues,
-    ..LiveFacts::ALL
-};
-
-/// The `message_stats` of a queue leave out this protocol.
-pub(super) const AMQP10: LiveFacts =
-    LiveFacts { has_totals: false, retries: RetryPlace::OnlyDelayed, ..RABBITMQ };
-
 pub(super) const SQS: LiveFacts = LiveFacts {
     no_listing: Some(
         "SQS cannot show a message without delivering it, which uses up one of its attempts; count the \

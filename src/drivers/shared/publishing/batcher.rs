@@ -27,7 +27,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The destination of batches.
-pub(crate) trait Outlet: Send + Sync + 'static {
+pub(crate) trait BatchSink: Send + Sync + 'static {
     /// A message in the form in which it is sent.
     type Item: Item;
     type Link: Send + Sync;
@@ -69,24 +69,24 @@ type Reply = oneshot::Sender<Result<()>>;
 type Callers = VecDeque<(Reply, Instant)>;
 
 /// Publishes messages in batches. A task sends them while there are any, so that no caller depends on another one.
-pub(crate) struct Batcher<O: Outlet> {
+pub(crate) struct Batcher<O: BatchSink> {
     shared: Arc<Shared<O>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
-struct Shared<O: Outlet> {
-    outlet: O,
+struct Shared<O: BatchSink> {
+    sink: O,
     backlog: Mutex<Backlog<O::Item, Reply>>,
     outage: Outage,
     /// Wakes the task.
     changed: Notify,
 }
 
-impl<O: Outlet> Batcher<O> {
+impl<O: BatchSink> Batcher<O> {
     /// Creates a batcher. `limit` is the timeout of each message.
-    pub(crate) fn new(outlet: O, limit: Duration) -> Self {
+    pub(crate) fn new(sink: O, limit: Duration) -> Self {
         let backlog = Mutex::new(Backlog::new(O::LIMITS, limit, SystemClock.now()));
-        let shared = Shared { outlet, backlog, outage: Outage::default(), changed: Notify::new() };
+        let shared = Shared { sink, backlog, outage: Outage::default(), changed: Notify::new() };
         Self { shared: Arc::new(shared), tasks: Mutex::default() }
     }
 
@@ -135,7 +135,7 @@ impl<O: Outlet> Batcher<O> {
     }
 }
 
-impl<O: Outlet> Shared<O> {
+impl<O: BatchSink> Shared<O> {
     fn lock(&self) -> MutexGuard<'_, Backlog<O::Item, Reply>> {
         self.backlog.lock()
     }
@@ -160,7 +160,7 @@ impl<O: Outlet> Shared<O> {
                 (backlog.may_send(), backlog.next_ticket())
             };
             if may_send {
-                match self.outlet.connect().await {
+                match self.sink.connect().await {
                     Ok(link) => {
                         if let Some(batch) = self.lock().take(SystemClock.now()) {
                             return Some((link, batch));
@@ -214,7 +214,7 @@ impl<O: Outlet> Shared<O> {
         let late = |is_last| {
             // Before the last reply, so that the next message gets another link.
             if is_last {
-                self.outlet.abandon(link);
+                self.sink.abandon(link);
             }
             not_answered()
         };
@@ -232,7 +232,7 @@ impl<O: Outlet> Shared<O> {
     async fn reconnect(&self, cause: Error, callers: &mut Callers, sent_at: Instant) -> Result<O::Link> {
         let connecting = pin!(async {
             self.outage.pause_after(cause, &mut 0).await?;
-            self.outage.wait_out(|| self.outlet.connect()).await
+            self.outage.wait_out(|| self.sink.connect()).await
         });
         let timed_out = || self.outage.timed_out(sent_at);
         within_limits(callers, connecting, |_| timed_out()).await.unwrap_or_else(|| Err(timed_out()))
@@ -241,7 +241,7 @@ impl<O: Outlet> Shared<O> {
     /// Sends messages, and returns one result for each. Halves a refused batch until each bad message is alone.
     fn send_apart<'a>(&'a self, link: &'a O::Link, items: &'a [O::Item]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(async move {
-            match self.outlet.send(link, items).await {
+            match self.sink.send(link, items).await {
                 Ok(results) if results.len() == items.len() => results,
                 Ok(_) => {
                     let text = "the driver returned the wrong number of results, so the message may or may \
@@ -309,24 +309,24 @@ fn stopped() -> Error {
 }
 
 /// A caller whose message may be in the backlog.
-struct Waiting<'a, O: Outlet> {
+struct Waiting<'a, O: BatchSink> {
     shared: &'a Shared<O>,
     ticket: Ticket,
 }
 
-impl<O: Outlet> Drop for Waiting<'_, O> {
+impl<O: BatchSink> Drop for Waiting<'_, O> {
     fn drop(&mut self) {
         self.shared.withdraw(self.ticket);
     }
 }
 
 /// The task of a batcher. If its runtime ends, the next publish starts another one.
-struct Running<O: Outlet> {
+struct Running<O: BatchSink> {
     shared: Arc<Shared<O>>,
     has_ended: bool,
 }
 
-impl<O: Outlet> Running<O> {
+impl<O: BatchSink> Running<O> {
     async fn run(mut self) {
         let shared = &*self.shared;
         let batches = stream::unfold((), |()| shared.next_batch().map(|batch| Some((batch?, ()))));
@@ -335,7 +335,7 @@ impl<O: Outlet> Running<O> {
     }
 }
 
-impl<O: Outlet> Drop for Running<O> {
+impl<O: BatchSink> Drop for Running<O> {
     fn drop(&mut self) {
         if !self.has_ended {
             let waiting = self.shared.lock().reset();

@@ -170,7 +170,7 @@ impl Places {
     }
 }
 
-/// The room that a message has in a [`Window`](Window). Dropping it lets the next messages in.
+/// The room that a message has in a [`Window`]. Dropping it lets the next messages in.
 pub(crate) struct Place {
     places: Arc<Places>,
     weight: usize,

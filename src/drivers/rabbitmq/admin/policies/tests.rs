@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Policies;
-use crate::broker::backend::Threatened;
+use crate::broker::backend::PolicyWarning;
 
 fn policy(name: &str, pattern: &str, priority: i64, definition: Value) -> Value {
     json!({ "name": name, "pattern": pattern, "priority": priority, "apply-to": "all", "definition": definition })
@@ -12,7 +12,7 @@ fn policy(name: &str, pattern: &str, priority: i64, definition: Value) -> Value 
 /// Returns the warning for a queue without a dead-letter queue, and with these wait queues.
 fn warning(regular: &[Value], operator: &[Value], waits: &[&Value]) -> Option<String> {
     let hazards = Policies::new(regular, operator).hazards(&json!({ "name": "orders" }), waits, false);
-    Threatened::of(&[], &hazards.of_missing_dead_letter_queue, &hazards.of_wait_queues)
+    PolicyWarning::of(&[], &hazards.of_missing_dead_letter_queue, &hazards.of_wait_queues)
         .map(|all| all.to_string())
 }
 
@@ -43,7 +43,7 @@ fn a_low_delivery_limit_on_a_keyed_queue_with_a_dead_letter_exchange_gets_a_warn
     let policies = [policy("limits", "^orders$", 0, json!({ "delivery-limit": 50 }))];
     let queue = json!({ "name": "orders", "arguments": arguments });
     let hazards = Policies::new(&policies, &[]).hazards(&queue, &[], true);
-    let text = Threatened::of(&hazards.of_queue, &[], &[]).unwrap().to_string();
+    let text = PolicyWarning::of(&hazards.of_queue, &[], &[]).unwrap().to_string();
     assert!(
         text.contains("will dead-letter healthy messages") && text.contains("breaks the order"),
         "{text}"
@@ -136,7 +136,7 @@ fn the_default_limits_of_an_old_deployment_get_a_warning_with_their_own_fix() {
         let policies = [policy("windlass.orders.dlq", "dlq$", 100, definition)];
         let queue = json!({ "name": "orders.dlq", "arguments": arguments });
         let hazards = Policies::new(&policies, &[]).hazards(&queue, &[], true);
-        Threatened::of(&[], &hazards.as_dead_letter_queue, &[]).map(|all| all.to_string())
+        PolicyWarning::of(&[], &hazards.as_dead_letter_queue, &[]).map(|all| all.to_string())
     };
     let chosen = json!({ "message-ttl": 60_000, "max-length": 100_000, "overflow": "drop-head" });
     assert_eq!(on(json!({ "x-overflow": "reject-publish" }), chosen), None);

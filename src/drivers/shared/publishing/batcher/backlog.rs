@@ -53,7 +53,7 @@ struct Entry<I, C> {
 /// While there are any, one task runs. Each batch from [`take`](Self::take) must end in [`finish`](Self::finish).
 pub(super) struct Backlog<I, C> {
     limits: Limits,
-    time_limit: Duration,
+    timeout: Duration,
     /// The number of messages in flight from which no batch starts. It keeps them within their timeout.
     capacity: usize,
     unconfirmed: usize,
@@ -67,10 +67,10 @@ pub(super) struct Backlog<I, C> {
 }
 
 impl<I: Item, C> Backlog<I, C> {
-    pub(super) fn new(limits: Limits, time_limit: Duration, now: Instant) -> Self {
+    pub(super) fn new(limits: Limits, timeout: Duration, now: Instant) -> Self {
         Self {
             limits,
-            time_limit,
+            timeout,
             capacity: limits.first_capacity,
             unconfirmed: 0,
             waiting: BTreeMap::new(),
@@ -123,7 +123,7 @@ impl<I: Item, C> Backlog<I, C> {
 
     /// The timeout starts again with each confirmation. So a burst does not exceed it.
     fn end(&self, entry: &Entry<I, C>) -> Instant {
-        after(entry.since.max(self.confirmed_at), self.time_limit)
+        after(entry.since.max(self.confirmed_at), self.timeout)
     }
 
     fn remove(&mut self, ticket: Ticket) -> Option<Entry<I, C>> {
@@ -205,11 +205,11 @@ impl<I: Item, C> Backlog<I, C> {
             self.unconfirmed + self.waiting.len() >= self.capacity / 2,
         );
         self.unconfirmed -= items.len();
-        if took > self.time_limit / 4 {
+        if took > self.timeout / 4 {
             self.capacity = self.capacity.saturating_sub(items.len()).max(self.limits.first_capacity);
-        } else if took < self.time_limit / 16 && is_needed && is_confirmed {
+        } else if took < self.timeout / 16 && is_needed && is_confirmed {
             // In one round trip, the capacity grows fourfold or twofold. So a batch stays within an eighth of the limit.
-            let added = if took < self.time_limit / 32 { 3 * items.len() } else { items.len() };
+            let added = if took < self.timeout / 32 { 3 * items.len() } else { items.len() };
             self.capacity = (self.capacity + added).min(self.limits.messages * self.limits.batches);
         }
     }

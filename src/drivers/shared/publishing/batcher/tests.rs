@@ -7,7 +7,7 @@ use futures::FutureExt;
 use futures::future::{join, join_all};
 
 use super::backlog::Backlog;
-use super::{Batcher, Item, Limits, Outlet};
+use super::{BatchSink, Batcher, Item, Limits};
 use crate::clock::{Clock, SystemClock, within};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -29,7 +29,7 @@ type Requests = Arc<Mutex<Vec<Vec<&'static str>>>>;
 
 struct Fake(Requests, Duration);
 
-impl Outlet for Fake {
+impl BatchSink for Fake {
     type Item = &'static str;
     type Link = ();
 
@@ -141,7 +141,7 @@ impl Away {
     }
 }
 
-impl Outlet for Away {
+impl BatchSink for Away {
     type Item = &'static str;
     type Link = ();
 
