@@ -113,7 +113,7 @@ pub(crate) struct CrashFacts {
 
 impl Message {
     /// The header that [`with_kind`](Self::with_kind) sets.
-    pub(crate) const KIND: &str = "windlass-kind";
+    const KIND: &str = "windlass-kind";
 
     /// The header that takes precedence over the property `correlation_id`.
     pub(crate) const CORRELATION_ID: &str = "x-correlation-id";

@@ -10,7 +10,7 @@
 
 #[cfg(feature = "conformance")]
 pub mod conformance;
-#[cfg_attr(not(feature = "crash-test"), path = "crash_test/disabled.rs")]
+#[cfg_attr(not(feature = "crash-test"), path = "testing/crash_test/disabled.rs")]
 pub mod crash_test;
 #[cfg(test)]
 pub(crate) mod defaults_page;

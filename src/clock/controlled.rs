@@ -278,7 +278,7 @@ impl ControlledClock {
 
     /// Prints a hint to the captured output, which a test shows if it fails. Most tests have no log.
     #[allow(clippy::print_stderr)]
-    pub(crate) fn print_hint(text: impl fmt::Display) {
+    fn print_hint(text: impl fmt::Display) {
         eprintln!("windlass: {text}");
     }
 

@@ -150,7 +150,7 @@ pub(super) struct View {
     pub(super) worker_tasks: usize,
     /// The next time at which the scheduler or the stall detector needs an update, even if nothing happens.
     pub(super) deadline: Option<Instant>,
-    pub(super) is_releasing: bool,
+    is_releasing: bool,
     pub(super) may_release: bool,
     /// The suspicion for which the other consumers of the process must wait.
     pub(super) prime_suspect: Option<Suspicion>,
@@ -248,7 +248,7 @@ impl Control {
         })
     }
 
-    pub(super) fn is_ready(&self) -> bool {
+    fn is_ready(&self) -> bool {
         self.readiness.as_ref().is_none_or(|ready| *ready.borrow() || ready.has_changed().is_err())
     }
 

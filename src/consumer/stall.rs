@@ -318,10 +318,10 @@ fn is_long(since: Instant, now: Instant) -> bool {
 #[derive(Clone, Copy)]
 pub(super) struct Streak {
     /// The time of the first failure.
-    pub(super) since: Instant,
-    pub(super) last_at: Instant,
+    since: Instant,
+    last_at: Instant,
     /// The duration of the last failed call, as far as it lies within the streak.
-    pub(super) last_took: Duration,
+    last_took: Duration,
 }
 
 impl Streak {
@@ -338,7 +338,7 @@ impl Streak {
     /// Returns true if a call that began after the last failure has run for so long that the fault seems to be over.
     ///
     /// The first success of a long job comes minutes after the end of an outage.
-    pub(super) fn is_outlasted_by(&self, began: Instant, now: Instant) -> bool {
+    fn is_outlasted_by(&self, began: Instant, now: Instant) -> bool {
         let threshold = self
             .last_took
             .saturating_add(RECOVERY_MARGIN)

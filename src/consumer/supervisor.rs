@@ -170,19 +170,19 @@ fn died(operation: &'static str, ended: Result<(), JoinError>) -> Error {
 }
 
 /// The tasks of a consumer: the workers, and those of `report.rs`, `release.rs`, `losses.rs` and `shared_limits.rs`.
-pub(super) struct Tasks {
-    pub(super) workers: JoinSet<Result<()>>,
-    pub(super) reporting: JoinSet<()>,
-    pub(super) releasing: JoinSet<()>,
-    pub(super) renewing: JoinSet<()>,
-    pub(super) reserving: JoinSet<()>,
+struct Tasks {
+    workers: JoinSet<Result<()>>,
+    reporting: JoinSet<()>,
+    releasing: JoinSet<()>,
+    renewing: JoinSet<()>,
+    reserving: JoinSet<()>,
 }
 
 /// Ends the tasks of a consumer that is stopping, closes its source, and sets its report.
 ///
 /// Each step has a timeout. The source is closed only after the workers have ended, because closing requeues all that is
 /// unsettled.
-pub(super) async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration) {
+async fn drain(control: &Control, mut tasks: Tasks, timeout: Duration) {
     let Control { clock, queue, .. } = control;
     let order = control.read(|state| state.scheduler.rules().order);
     let (began, before, in_flight) =

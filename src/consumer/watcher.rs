@@ -84,7 +84,7 @@ async fn reached(clock: &dyn Clock, deadline: Option<Instant>) {
 }
 
 /// Logs each change of the status once, and sets the gauges.
-pub(super) struct StatusReporter<'a> {
+struct StatusReporter<'a> {
     control: &'a Control,
     /// The subject of the lines.
     name: &'static str,
@@ -149,7 +149,7 @@ impl<'a> StatusReporter<'a> {
     }
 
     /// Announces what has changed. The progress takes time to find, so it counts only after a change, or if a check `is_due`.
-    pub(super) fn announce(&mut self, status: Status, is_due: bool, now: Instant) {
+    fn announce(&mut self, status: Status, is_due: bool, now: Instant) {
         let is_blocked = SourceState::of(&*self.control.source).blockage.is_some();
         let seen = (status, self.control.circuit_opens_until().is_none(), is_blocked);
         let has_changed = replace(&mut self.seen, seen) != seen;
@@ -167,7 +167,7 @@ impl<'a> StatusReporter<'a> {
     }
 
     /// Returns the time at which [`announce`](Self::announce) must be called, even if nothing changes.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    fn deadline(&self) -> Option<Instant> {
         earliest(self.throttle.deadline(), self.stall.deadline())
     }
 

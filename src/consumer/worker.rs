@@ -321,12 +321,12 @@ impl Drop for Worker<'_> {
 ///
 /// A handler may never wait, or even block its thread. Tokio then runs no other task on that thread, and two kinds of
 /// tasks cannot move to another one: the task that was woken last, and those that have called `yield_now`.
-pub(super) struct CallTiming {
+struct CallTiming {
     /// True if the last call was quick, and the next messages were there.
-    pub(super) is_quick: bool,
+    is_quick: bool,
     /// True if the last call has waited for something, as most handlers do.
-    pub(super) has_waited: bool,
-    pub(super) call_began: Instant,
+    has_waited: bool,
+    call_began: Instant,
     /// The time in calls since the worker last waited or yielded.
     busy: Duration,
     has_other_threads: bool,
@@ -342,21 +342,21 @@ impl CallTiming {
     ///
     /// A handover costs as much as two quick calls, so quick workers rely on the free ones that they have woken earlier. They
     /// cannot if they have just woken the last one.
-    pub(super) async fn begin_call(&mut self, has_woken_last: bool, clock: &dyn Clock) {
+    async fn begin_call(&mut self, has_woken_last: bool, clock: &dyn Clock) {
         if self.has_other_threads && !self.has_waited && (!self.is_quick || has_woken_last) {
             reschedule().await;
             self.call_began = clock.now();
         }
     }
 
-    pub(super) fn end_call(&mut self, now: Instant) {
+    fn end_call(&mut self, now: Instant) {
         let took = now.saturating_duration_since(self.call_began);
         self.is_quick = took < TIME_SLICE;
         self.busy = if self.has_waited { Duration::ZERO } else { self.busy + took.max(SHORTEST_CALL) };
     }
 
     /// Yields if the time slice is used up.
-    pub(super) async fn share_thread(&mut self) {
+    async fn share_thread(&mut self) {
         if self.busy < TIME_SLICE {
             return;
         }

@@ -16,7 +16,7 @@ use crate::clock::after;
 pub(super) const MAX_AHEAD: usize = 1_000;
 
 /// The number of messages that may be buffered for each ack since the last measurement.
-pub(super) const GROWTH: usize = 4;
+const GROWTH: usize = 4;
 
 /// The longest wait for messages that counts as latency of the broker. Only a longer wait lowers the measured rate.
 const LONGEST_LAG: Duration = Duration::from_secs(1);

@@ -172,7 +172,7 @@ impl<D: Driver> Shared<D> {
     ///
     /// A wrapper drops a delivery if its `receive` fails after the inner one, or is cancelled while it awaits something
     /// else. Without leases, such a message would stay in flight until the source closes.
-    pub(super) fn guard(self: &Arc<Self>, receipt: Receipt) -> Receipt {
+    fn guard(self: &Arc<Self>, receipt: Receipt) -> Receipt {
         let (engine, duplicate) = (Arc::downgrade(self), receipt.duplicate());
         receipt.with_token(DropGuard::new(move || {
             if let Some(engine) = engine.upgrade()

@@ -97,7 +97,7 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Holds a message until the `end`, after which the `rest` of its delay remains.
-    pub(super) fn hold_until(
+    fn hold_until(
         self: &Arc<Self>,
         state: &mut Locked<'_, D>,
         receipt: Receipt,

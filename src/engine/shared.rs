@@ -335,7 +335,7 @@ fn nanoseconds(length: Duration) -> u64 {
 }
 
 impl LeaseLength {
-    pub(super) fn new(length: Option<Duration>) -> Self {
+    fn new(length: Option<Duration>) -> Self {
         Self { nanoseconds: length.map(nanoseconds).map(AtomicU64::new) }
     }
 

@@ -293,7 +293,7 @@ impl<T> State<T> {
     }
 
     /// Returns the number of deliveries that count against the window: all that this source has not finished settling.
-    pub(super) fn unsettled(&self) -> usize {
+    fn unsettled(&self) -> usize {
         self.buffer.len() + self.batches.settling() + self.delayed.actions()
     }
 

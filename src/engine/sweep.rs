@@ -253,7 +253,7 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Starts the check that is due.
-    pub(super) fn start_check(self: &Arc<Self>, state: &mut Locked<'_, D>) {
+    fn start_check(self: &Arc<Self>, state: &mut Locked<'_, D>) {
         let facts = self.driver.facts();
         if facts.needs_checks {
             state.checks.begin(facts.lost_connections);

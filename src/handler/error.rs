@@ -393,11 +393,11 @@ impl StdError for HandlerError {
 pub struct Failure(Arc<(Class, BoxError)>);
 
 impl Failure {
-    pub(super) fn new(class: Class, error: BoxError) -> Self {
+    fn new(class: Class, error: BoxError) -> Self {
         Self(Arc::new((class, error)))
     }
 
-    pub(super) fn class(&self) -> Class {
+    fn class(&self) -> Class {
         self.0.0
     }
 
@@ -468,7 +468,7 @@ fn take_anyhow(error: &mut dyn Any) -> Option<BoxError> {
 }
 
 /// Returns the `HandlerError` that an error of anyhow has as a context. Its chain shows only the text of a context.
-pub(super) fn context_of<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a HandlerError> {
+fn context_of<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a HandlerError> {
     error.downcast_ref::<Anyhow>()?.0.downcast_ref()
 }
 

@@ -42,7 +42,7 @@ pub(crate) trait FindRoute: Send + Sync {
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct Routes {
-    pub(crate) rule: Arc<dyn FindRoute>,
+    rule: Arc<dyn FindRoute>,
     #[cfg(feature = "json")]
     numbers: FxHashMap<Arc<str>, usize>,
     /// The kind of each route from 1.

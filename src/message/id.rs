@@ -30,8 +30,7 @@ use crate::clock::Clock;
 const UNNAMED: &str = "windlass-unnamed-";
 
 /// The headers that can change with each delivery from RabbitMQ.
-pub(super) const PER_DELIVERY_HEADERS: [&str; 3] =
-    ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
+const PER_DELIVERY_HEADERS: [&str; 3] = ["x-acquired-count", "x-delivery-count", Message::EXPIRES_AT];
 
 /// The number of ids for each system call of a bulk publish.
 const IDS_PER_CALL: usize = 64;

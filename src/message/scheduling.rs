@@ -193,7 +193,7 @@ impl Message {
         self.first_header(ORDER_KEYS).or_else(|| self.first_header(Self::DESTINATIONS)).is_some()
     }
 
-    pub(super) fn first_header(&self, names: [&str; 3]) -> Option<Cow<'_, str>> {
+    fn first_header(&self, names: [&str; 3]) -> Option<Cow<'_, str>> {
         names.into_iter().find_map(|name| self.headers().get(name)?.to_text())
     }
 

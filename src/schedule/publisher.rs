@@ -149,7 +149,7 @@ fn text(time: i64) -> String {
 }
 
 /// Decides which tick this process publishes next. Does no I/O, and reads no clock.
-pub(super) struct Cursor {
+struct Cursor {
     calendar: Calendar,
     /// All ticks up to this time are published, or permanently skipped.
     done: i64,
@@ -160,7 +160,7 @@ pub(super) struct Cursor {
 
 impl Cursor {
     /// Begins at `now`, or before the latest tick since the first deploy, which no process may have published.
-    pub(super) fn new(calendar: Calendar, since: i64, fixed_window: Option<Duration>, now: i64) -> Self {
+    fn new(calendar: Calendar, since: i64, fixed_window: Option<Duration>, now: i64) -> Self {
         // Only the queue knows whether that tick was missed. The other half of its window is for clocks and slow publishes.
         let catch_up = fixed_window.map_or(CATCH_UP, |window| CATCH_UP.min(length(window) / 2));
         let latest = calendar.last_between(since.max(now - catch_up), now);
@@ -176,7 +176,7 @@ impl Cursor {
     }
 
     /// Moves past the ticks that are too old to run at `now`. Returns the first of them, if there are any.
-    pub(super) fn skip_old(&mut self, now: i64) -> Option<i64> {
+    fn skip_old(&mut self, now: i64) -> Option<i64> {
         // A clock that is set back repeats nothing. But one that was days ahead must not silence the schedule for that long.
         if self.done > now + STEP_BACK {
             self.move_to(now);
@@ -188,12 +188,12 @@ impl Cursor {
     }
 
     /// Returns the tick that is published next. It can be in the future.
-    pub(super) fn next(&self) -> Option<i64> {
+    fn next(&self) -> Option<i64> {
         self.next
     }
 
     /// Moves past the next tick.
-    pub(super) fn advance(&mut self) {
+    fn advance(&mut self) {
         self.done = self.next.unwrap_or(self.done);
         self.next = self.following;
         self.following = self.next.and_then(|next| self.calendar.first_after(next));
@@ -201,7 +201,7 @@ impl Cursor {
 
     /// Returns the time for which the queue must remember the next tick: while it is the latest one, and then long enough
     /// for a replica whose clock is behind. A frequent schedule so keeps few keys.
-    pub(super) fn window(&self) -> Duration {
+    fn window(&self) -> Duration {
         let gap = self
             .next
             .zip(self.following)

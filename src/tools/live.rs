@@ -169,7 +169,7 @@ impl<F> WaitingMessages<F> {
     }
 
     /// Changes only the type argument.
-    pub(super) fn cast<G>(self) -> WaitingMessages<G> {
+    fn cast<G>(self) -> WaitingMessages<G> {
         let Self { broker, queue, options, parts, conditions, place, takes_all, limit, filters: _ } = self;
         WaitingMessages {
             broker,

@@ -112,7 +112,9 @@ async fn an_operator_lists_ready_delayed_and_unsettled_messages() {
 async fn an_operator_ends_a_delay_and_deletes_all_but_the_message_in_flight() {
     let [broker, operator] = replicas();
     broker.create_queue("orders").await.unwrap();
-    broker.publish_all("orders", ["failing", "running"]).await.unwrap();
+    for body in ["failing", "running"] {
+        broker.publish("orders", body).await.unwrap();
+    }
     let source = broker.source("orders").await.unwrap();
     let (failing, _running) = (source.receive().await.unwrap(), source.receive().await.unwrap());
     source.nack(failing.receipt, Nack::retry_after(SECOND * 60, "the bank is closed")).await.unwrap();

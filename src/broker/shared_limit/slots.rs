@@ -26,7 +26,7 @@ const LONGEST_REFUND: i64 = 1 << 50;
 const LEAD: Backoff = Backoff::new(Duration::from_millis(140)).with_jitter(0.6);
 
 /// The longest time between two requests while calls wait. A pause can be ended meanwhile, or the next slot be lost.
-pub(super) const RECHECK: Duration = Duration::from_secs(10);
+const RECHECK: Duration = Duration::from_secs(10);
 
 /// The reply of a store, with the local times.
 pub(crate) struct Reply {
@@ -39,11 +39,11 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// Translates a time of the store. One that has passed becomes the time of the grant.
-    pub(super) fn local(&self, time: i64) -> Instant {
+    fn local(&self, time: i64) -> Instant {
         after(self.granted_at, Duration::from_micros((time - self.grant.now).try_into().unwrap_or(0)))
     }
 
-    pub(super) fn calls(&self) -> u32 {
+    fn calls(&self) -> u32 {
         self.grant.at_once + self.grant.spaced
     }
 }
@@ -74,7 +74,7 @@ struct Expired {
 /// The slots of one consumer, or of the callers of `acquire`.
 pub(super) struct Slots {
     limit: Arc<str>,
-    pub(super) spacing: Spacing,
+    spacing: Spacing,
     /// Earliest first.
     unused: VecDeque<Slot>,
     /// The slots of the latest starts, which may turn out not to call the handler.
@@ -82,7 +82,7 @@ pub(super) struct Slots {
     expired: Option<Expired>,
     /// `None` if the last request for calls has got them all.
     refusal: Option<Refusal>,
-    pub(super) forecast: Forecast,
+    forecast: Forecast,
 }
 
 impl Slots {
@@ -147,7 +147,7 @@ impl Slots {
     }
 
     /// Gives up all unused slots. Returns the request that hands them back, if there are any.
-    pub(super) fn refund_unused(&mut self, now: Instant) -> Option<Reservation> {
+    fn refund_unused(&mut self, now: Instant) -> Option<Reservation> {
         while let Some(slot) = self.unused.pop_front() {
             self.mark_for_refund(slot);
         }
@@ -155,7 +155,7 @@ impl Slots {
     }
 
     /// Uses a slot that is due.
-    pub(super) fn start(&mut self, now: Instant) {
+    fn start(&mut self, now: Instant) {
         let forgotten = self.used.partition_point(|slot| self.expires_at(*slot) <= now);
         self.used.drain(..forgotten);
         let slot = self.take(now);
@@ -163,7 +163,7 @@ impl Slots {
     }
 
     /// Takes back a start that has not called the handler.
-    pub(super) fn undo_start(&mut self) {
+    fn undo_start(&mut self) {
         if let Some(slot) = self.used.pop_back() {
             self.unused.push_front(slot);
         }
@@ -188,17 +188,17 @@ impl Slots {
         self.unused.partition_point(|slot| slot.start <= now)
     }
 
-    pub(super) fn has_expired(&self, now: Instant) -> bool {
+    fn has_expired(&self, now: Instant) -> bool {
         self.expired.is_some() || self.count_expired(now) > 0
     }
 
     /// Returns the number of slots that can be used now or later.
-    pub(super) fn held(&self, now: Instant) -> usize {
+    fn held(&self, now: Instant) -> usize {
         self.unused.len() - self.count_expired(now)
     }
 
     /// Returns the number of slots that can be used now.
-    pub(super) fn due(&self, now: Instant) -> usize {
+    fn due(&self, now: Instant) -> usize {
         self.count_begun(now).saturating_sub(self.count_expired(now))
     }
 
@@ -208,7 +208,7 @@ impl Slots {
     }
 
     /// Returns the next time at which a slot begins or expires, or the store can be asked again.
-    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+    fn deadline(&self, now: Instant) -> Option<Instant> {
         let start = self.unused.get(self.count_begun(now)).map(|slot| slot.start);
         let expiry = self.unused.get(self.count_expired(now)).map(|slot| self.expires_at(*slot));
         let check = self.forecast.closed().map(|closed| closed.check_at).filter(|time| *time > now);
@@ -231,7 +231,7 @@ impl Slots {
 /// The broker counts a crash against each message that the process holds. So a message that waited here for hours could
 /// reach its delivery limit without a single call.
 #[derive(Clone, Copy)]
-pub(super) enum Forecast {
+enum Forecast {
     /// The store has not replied yet.
     Unknown,
     Closed(ClosedPeriod),
@@ -240,11 +240,11 @@ pub(super) enum Forecast {
 
 /// A pause or a used-up quota.
 #[derive(Clone, Copy)]
-pub(super) struct ClosedPeriod {
-    pub(super) since: Instant,
-    pub(super) paused_until: Instant,
+struct ClosedPeriod {
+    since: Instant,
+    paused_until: Instant,
     /// The time at which to ask the store again.
-    pub(super) check_at: Instant,
+    check_at: Instant,
 }
 
 impl Forecast {
@@ -252,7 +252,7 @@ impl Forecast {
     ///
     /// A pause always closes the limit. A used-up quota only keeps it closed: a consumer that is under way holds a message
     /// for the next slot, which one crash cannot harm, and which keeps it in line with the other processes.
-    pub(super) fn after(self, reply: &Reply) -> Self {
+    fn after(self, reply: &Reply) -> Self {
         let now = reply.granted_at;
         let paused_until = reply.local(reply.grant.paused_until);
         // A process with a higher rate moves the next slot again and again. Only a request for calls can report that.
@@ -270,16 +270,16 @@ impl Forecast {
         Self::Closed(ClosedPeriod { since, paused_until, check_at: opens_at.min(after(now, RECHECK)) })
     }
 
-    pub(super) fn is_open(self) -> bool {
+    fn is_open(self) -> bool {
         matches!(self, Self::Open)
     }
 
-    pub(super) fn closed(self) -> Option<ClosedPeriod> {
+    fn closed(self) -> Option<ClosedPeriod> {
         if let Self::Closed(closed) = self { Some(closed) } else { None }
     }
 
     /// Returns true if the store must be asked, even if no call waits.
-    pub(super) fn needs_check(self, now: Instant) -> bool {
+    fn needs_check(self, now: Instant) -> bool {
         match self {
             Self::Unknown => true,
             Self::Closed(closed) => closed.check_at <= now,
@@ -289,8 +289,8 @@ impl Forecast {
 }
 
 /// The last of the replies in a row that have granted too few slots.
-pub(super) struct Refusal {
-    pub(super) ask_again_at: Instant,
+struct Refusal {
+    ask_again_at: Instant,
     /// The time of the last slot for this process, or of its first request.
     since: Instant,
     /// The next free slot, on the store's clock.
@@ -301,7 +301,7 @@ pub(super) struct Refusal {
 
 impl Refusal {
     /// Returns `None` if the reply has all slots that were asked for.
-    pub(super) fn of(reply: &Reply, earlier: Option<Self>) -> Option<Self> {
+    fn of(reply: &Reply, earlier: Option<Self>) -> Option<Self> {
         let Reply { request, grant, granted_at, .. } = *reply;
         let lead = LEAD.delay(1, reply.refusal_seed?);
         let next_slot = grant.first + i64::from(grant.spaced) * request.interval;
@@ -329,7 +329,7 @@ impl Refusal {
         })
     }
 
-    pub(super) fn obstacle(&self, limit: &Arc<str>) -> Option<LimitObstacle> {
+    fn obstacle(&self, limit: &Arc<str>) -> Option<LimitObstacle> {
         self.rival.map(|interval| LimitObstacle::Rival {
             limit: Arc::clone(limit),
             interval,

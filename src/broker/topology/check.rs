@@ -182,7 +182,7 @@ fn invalid(object: &dyn Display, problem: &str) -> Error {
 }
 
 /// Returns the queue argument of which `name` is a misspelling.
-pub(super) fn suggest_queue_argument(name: &str) -> Option<&'static str> {
+fn suggest_queue_argument(name: &str) -> Option<&'static str> {
     match &*letters(name) {
         b"dlx" => Some("x-dead-letter-exchange"),
         b"deadletterkey" => Some("x-dead-letter-routing-key"),
@@ -193,12 +193,12 @@ pub(super) fn suggest_queue_argument(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the exchange argument of which `name` is a misspelling.
-pub(super) fn suggest_exchange_argument(name: &str) -> Option<&'static str> {
+fn suggest_exchange_argument(name: &str) -> Option<&'static str> {
     nearest(name, EXCHANGE_ARGUMENTS)
 }
 
 /// Returns `x-match` for a misspelling of it. The other arguments of a binding are headers, which can have any name.
-pub(super) fn suggest_binding_argument(name: &str) -> Option<&'static str> {
+fn suggest_binding_argument(name: &str) -> Option<&'static str> {
     (name != "x-match" && name.replace('_', "-").eq_ignore_ascii_case("x-match")).then_some("x-match")
 }
 

@@ -128,7 +128,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Matches a routing key against the pattern of a topic binding: `*` is one word, and `#` any number.
-pub(crate) fn matches_pattern(pattern: &str, key: &str) -> bool {
+fn matches_pattern(pattern: &str, key: &str) -> bool {
     let key: Vec<_> = words(key).collect();
     // The numbers of words that the pattern can have matched so far, in ascending order.
     let matched = words(pattern).fold(vec![0], |matched, part| match (part, matched.first()) {

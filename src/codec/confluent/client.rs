@@ -67,18 +67,18 @@ const MAX_REFERENCE_DEPTH: usize = 32;
 #[must_use]
 pub struct SchemaRegistry {
     /// The URL without credentials. `None` if it is invalid, because any part of it may then be a password.
-    pub(super) url: Option<Url>,
-    pub(super) login: Option<Login>,
-    pub(super) ca: Option<Vec<u8>>,
-    pub(super) client_certificate: Option<(Vec<u8>, String)>,
-    pub(super) headers: Vec<(String, String)>,
-    pub(super) context: Option<String>,
-    pub(super) timeout: Duration,
-    pub(super) clock: Arc<dyn Clock>,
+    url: Option<Url>,
+    login: Option<Login>,
+    ca: Option<Vec<u8>>,
+    client_certificate: Option<(Vec<u8>, String)>,
+    headers: Vec<(String, String)>,
+    context: Option<String>,
+    timeout: Duration,
+    clock: Arc<dyn Clock>,
 }
 
 #[derive(Clone)]
-pub(super) enum Login {
+enum Login {
     Basic { user: String, password: String },
     Bearer(String),
 }

@@ -379,7 +379,7 @@ fn failed_elsewhere(InFlight { key_text, message, place, .. }: &InFlight) -> Opt
 ///
 /// A message takes a slot of its route while it is ready or in a call. Messages wait here only while all slots are taken.
 #[derive(Default)]
-pub(super) struct RouteQueues {
+struct RouteQueues {
     /// By the number of the route.
     queues: Vec<Option<RouteQueue>>,
     waiting: usize,
@@ -392,20 +392,20 @@ struct RouteQueue {
 }
 
 impl RouteQueues {
-    pub(super) fn new(limits: &[Option<Concurrency>]) -> Self {
+    fn new(limits: &[Option<Concurrency>]) -> Self {
         let queue = |limit| RouteQueue { limit, taken_slots: 0, waiting: VecDeque::new() };
         Self { queues: limits.iter().map(|limit| limit.map(queue)).collect(), waiting: 0 }
     }
 
     /// Returns the number of messages in all queues.
-    pub(super) fn waiting(&self) -> usize {
+    fn waiting(&self) -> usize {
         self.waiting
     }
 
     /// Returns the message that may start, if any. That can also be one for which the queue has no room, so that the route's
     /// policy refuses it.
     #[inline]
-    pub(super) fn join(&mut self, mut in_flight: Box<InFlight>) -> Option<Box<InFlight>> {
+    fn join(&mut self, mut in_flight: Box<InFlight>) -> Option<Box<InFlight>> {
         let Some(Some(queue)) = self.queues.get_mut(in_flight.place.route) else { return Some(in_flight) };
         if queue.taken_slots < queue.limit.max {
             queue.taken_slots += 1;
@@ -426,7 +426,7 @@ impl RouteQueues {
 
     /// Ends the slot of a message. Returns the one that gets it.
     #[inline]
-    pub(super) fn pass_slot(&mut self, place: &Place) -> Option<Box<InFlight>> {
+    fn pass_slot(&mut self, place: &Place) -> Option<Box<InFlight>> {
         if place.route_slot != RouteSlot::Taken {
             return None;
         }
@@ -437,16 +437,16 @@ impl RouteQueues {
         self.join(next)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Box<InFlight>> {
+    fn iter(&self) -> impl Iterator<Item = &Box<InFlight>> {
         self.queues.iter().flatten().flat_map(|queue| &queue.waiting)
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Box<InFlight>> {
+    fn iter_mut(&mut self) -> impl Iterator<Item = &mut Box<InFlight>> {
         self.queues.iter_mut().flatten().flat_map(|queue| &mut queue.waiting)
     }
 
     /// Removes all messages, except each that `stays`.
-    pub(super) fn drain(&mut self, stays: impl Fn(&Place) -> bool) -> Vec<Box<InFlight>> {
+    fn drain(&mut self, stays: impl Fn(&Place) -> bool) -> Vec<Box<InFlight>> {
         let mut taken = Vec::new();
         for queue in self.queues.iter_mut().flatten() {
             let (staying, going): (VecDeque<_>, VecDeque<_>) =

@@ -94,7 +94,7 @@ pub(in crate::consumer) struct RateLimit {
 /// Spaces the starts evenly, so that no period has more than the limit.
 ///
 /// `started` is the sum of the counts in `recent`, and never exceeds the limit.
-pub(super) struct Rate {
+struct Rate {
     limit: RateLimit,
     /// The time at which the last start was due.
     last_due: Option<Instant>,
@@ -110,12 +110,12 @@ struct Starts {
 }
 
 impl Rate {
-    pub(super) fn new(limit: RateLimit) -> Self {
+    fn new(limit: RateLimit) -> Self {
         Self { limit, last_due: None, recent: VecDeque::new(), started: 0 }
     }
 
     /// Changes the limit. The next start is spaced from the last one, and earlier ones no longer count.
-    pub(super) fn set_limit(&mut self, limit: RateLimit) {
+    fn set_limit(&mut self, limit: RateLimit) {
         if limit != self.limit {
             *self = Self {
                 last_due: self.recent.back().map(|starts| starts.last).or(self.last_due),
@@ -133,18 +133,18 @@ impl Rate {
     }
 
     /// Returns the earliest time of the next start, if that is after `now`.
-    pub(super) fn next_start(&self, now: Instant) -> Option<Instant> {
+    fn next_start(&self, now: Instant) -> Option<Instant> {
         let oldest = self.recent.front().filter(|_| self.started >= self.limit.calls);
         self.due().max(oldest.map(|starts| after(starts.last, self.limit.period))).filter(|next| *next > now)
     }
 
     /// Returns about the number of starts that the limit allows within `time`.
-    pub(super) fn starts_within(&self, time: Duration, now: Instant) -> usize {
+    fn starts_within(&self, time: Duration, now: Instant) -> usize {
         let Some(left) = time.checked_sub(self.next_start(now).unwrap_or(now) - now) else { return 0 };
         usize::try_from(1 + left.as_nanos() / self.spacing().as_nanos().max(1)).unwrap_or(usize::MAX)
     }
 
-    pub(super) fn start(&mut self, now: Instant) {
+    fn start(&mut self, now: Instant) {
         self.last_due = self.due().filter(|due| now <= after(*due, SLACK)).or(Some(now));
         while let Some(oldest) =
             self.recent.front().filter(|starts| after(starts.last, self.limit.period) <= now)
@@ -166,7 +166,7 @@ impl Rate {
     /// Counts a start from `now`, when its handler has begun for certain. Its thread may have been held up in between.
     ///
     /// A handler may also compute before it first waits. So this moves a start by at most 1 % of the period.
-    pub(super) fn confirm(&mut self, start: Instant, now: Instant) {
+    fn confirm(&mut self, start: Instant, now: Instant) {
         if let Some(place) = self.place_of(start) {
             let last = &mut self.recent[place].last;
             *last = now.min(after(start, self.limit.period / 100)).max(*last);
@@ -174,7 +174,7 @@ impl Rate {
     }
 
     /// Takes back a start that has not called the handler.
-    pub(super) fn refund(&mut self, start: Instant) {
+    fn refund(&mut self, start: Instant) {
         let Some(place) = self.place_of(start) else { return };
         self.recent[place].count -= 1;
         if self.recent[place].count == 0 {

@@ -62,23 +62,23 @@ impl Rules {
     /// because failing keys would stop all others. But a program lowers the prefetch to keep to a limit of its broker, and
     /// a fixed one cannot grow.
     #[inline]
-    pub(in crate::consumer) fn counts_retries(&self) -> bool {
+    pub(super) fn counts_retries(&self) -> bool {
         self.max_waiting < Prefetch::DEFAULT_MAX || self.fixed_prefetch.is_some()
     }
 
     /// Returns true if a message that has waited for this long must return to the queue.
-    pub(in crate::consumer) fn is_overdue(&self, wait: Duration) -> bool {
+    pub(super) fn is_overdue(&self, wait: Duration) -> bool {
         self.longest_wait.is_some_and(|limit| wait >= limit)
     }
 
     /// Returns true if no message may be set aside. A single worker keeps the order of a RabbitMQ queue, where one
     /// redelivery is enough for a suspicion.
-    pub(in crate::consumer) fn keeps_order_of_queue(&self) -> bool {
+    pub(super) fn keeps_order_of_queue(&self) -> bool {
         self.is_sequential || self.has_exact_attempts && self.concurrency == 1
     }
 
     /// Reserves a quarter of the prefetch, so that a busy key in one partition does not stop the others.
-    pub(in crate::consumer) fn partition_limits(&self) -> Option<PartitionLimits> {
+    pub(super) fn partition_limits(&self) -> Option<PartitionLimits> {
         let reserved_messages = self.max_waiting / 4;
         let reserved_bytes = self.max_waiting_bytes / 4;
         (self.is_partitioned && self.order != Order::None).then(|| PartitionLimits {

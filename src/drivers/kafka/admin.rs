@@ -53,7 +53,7 @@ const LIMITED_BYTES: &str = "Kafka will delete pending retries if the retry topi
     cluster does not allow an unlimited `retention.bytes`; add a circuit breaker to limit retries during an \
     outage";
 
-pub(super) const MIN_IN_SYNC: &str = "min.insync.replicas";
+const MIN_IN_SYNC: &str = "min.insync.replicas";
 
 /// The fewest replicas that can do without one broker, and still store each record twice before it is confirmed.
 const SAFE_REPLICAS: i64 = 3;
@@ -73,8 +73,8 @@ impl Settings {
 /// A topic to create.
 #[derive(Clone, Copy)]
 pub(super) struct TopicSpec<'a> {
-    pub(super) name: &'a str,
-    pub(super) role: Role,
+    name: &'a str,
+    role: Role,
     partitions: i32,
 }
 
@@ -250,7 +250,7 @@ fn outcome(results: KafkaResult<Vec<TopicResult>>) -> KafkaResult<()> {
 
 /// The size limit and the retention for one attempt to create a topic. `None` stands for the cluster's default.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) struct Capacity {
+struct Capacity {
     max_bytes: Option<i64>,
     retention_ms: Option<i64>,
     retention_bytes: Option<i64>,
@@ -260,7 +260,7 @@ impl Capacity {
     /// Returns the limits to try, from the safest down to those of the topic with the settings `main`.
     ///
     /// The retention is given up last, because only a short retention can lose a message.
-    pub(super) fn candidates(role: Role, main: &Settings) -> Vec<Self> {
+    fn candidates(role: Role, main: &Settings) -> Vec<Self> {
         let retentions = match role {
             Role::Main => return vec![Self { max_bytes: None, retention_ms: None, retention_bytes: None }],
             Role::Retries => retentions(main),
@@ -279,7 +279,7 @@ impl Capacity {
         candidates
     }
 
-    pub(super) fn settings(self) -> Vec<(&'static str, String)> {
+    fn settings(self) -> Vec<(&'static str, String)> {
         let all = [
             (MAX_BYTES, self.max_bytes),
             (RETENTION_MS, self.retention_ms),
@@ -289,7 +289,7 @@ impl Capacity {
     }
 
     /// Returns a warning for each limit that puts messages at risk.
-    pub(super) fn warnings(self, role: Role, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
+    fn warnings(self, role: Role, main: &Settings) -> impl Iterator<Item = &'static str> + use<> {
         let warnings = [
             (role != Role::Main && self.max_bytes == main.number(MAX_BYTES), NO_ROOM),
             (role == Role::Retries && self.retention_ms != Some(MONTH_MS), SHORT_RETENTION),
@@ -323,8 +323,8 @@ fn retentions(main: &Settings) -> Vec<(Option<i64>, Option<i64>)> {
 /// main one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Replication {
-    pub(super) factor: Option<i64>,
-    pub(super) min_in_sync: Option<i64>,
+    factor: Option<i64>,
+    min_in_sync: Option<i64>,
 }
 
 impl Replication {

@@ -54,7 +54,7 @@ pub(super) struct Clients {
     /// The producer for retries and dead letters.
     pub(super) copies: Copies,
     /// The client behind [`Inspector`].
-    pub(super) inspector: Cached<StandaloneConsumer>,
+    inspector: Cached<StandaloneConsumer>,
     /// The producer that checks permissions.
     pub(super) prober: Cached<Client>,
     pub(super) readers: Readers,
@@ -244,7 +244,7 @@ impl<'a> Inspector<'a> {
         Ok((0..self.ask(topic, |client, timeout| partitions(client.client(), request, timeout))?).collect())
     }
 
-    pub(super) fn replicas(&self, topic: &Topic) -> Result<Replicas> {
+    fn replicas(&self, topic: &Topic) -> Result<Replicas> {
         self.ask_about(topic, |client, timeout| {
             let metadata = client.fetch_metadata(Some(&topic.name), timeout)?;
             let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());

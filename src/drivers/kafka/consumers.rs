@@ -197,7 +197,7 @@ impl Drop for TopicConsumer {
 /// outside does not delay that for a group that has had members. So the offsets also go to a [backup
 /// group](Topic::backup), which never has a member.
 pub(super) struct RetryConsumer {
-    pub(super) topic: Topic,
+    topic: Topic,
     main: Topic,
     consumers: Arc<Consumers>,
     destinations: Arc<Destinations>,
@@ -270,7 +270,7 @@ impl RetryConsumer {
         if let State::Consuming(consumer) = last { consumer.close().await } else { Ok(()) }
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    fn is_closed(&self) -> bool {
         matches!(*self.state.lock(), State::Closed)
     }
 
@@ -282,11 +282,7 @@ impl RetryConsumer {
     }
 
     /// Finds the partitions again if that is due. Blocks.
-    pub(super) fn refresh_partitions(
-        &self,
-        inspector: Inspector<'_>,
-        known: &mut RetryTopicState,
-    ) -> Result<()> {
+    fn refresh_partitions(&self, inspector: Inspector<'_>, known: &mut RetryTopicState) -> Result<()> {
         let now = SystemClock.now();
         if known.listed_until.is_some_and(|until| now < until) {
             return Ok(());
@@ -309,7 +305,7 @@ impl RetryConsumer {
     }
 
     /// Joins or leaves the group, or renews the backup, as the `ends` of the topic demand. Blocks.
-    pub(super) fn check(
+    fn check(
         &self,
         inspector: Inspector<'_>,
         known: &mut RetryTopicState,
@@ -376,9 +372,9 @@ impl RetryConsumer {
 
 /// The watcher's knowledge about the retries of one queue.
 #[derive(Default)]
-pub(super) struct RetryTopicState {
+struct RetryTopicState {
     /// The partitions whose ends the watcher asks for, and the time until which that list holds.
-    pub(super) partitions: Vec<i32>,
+    partitions: Vec<i32>,
     listed_until: Option<Instant>,
     /// The last ends, and the time since which they are the same.
     ends: Option<(ByPartition<i64>, Instant)>,
@@ -388,7 +384,7 @@ pub(super) struct RetryTopicState {
 
 impl RetryTopicState {
     /// Makes the next round list the partitions again.
-    pub(super) fn invalidate_partitions(&mut self) {
+    fn invalidate_partitions(&mut self) {
         self.listed_until = None;
     }
 }

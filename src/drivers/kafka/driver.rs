@@ -267,14 +267,14 @@ fn apply_all(batch: &[(Token, Action)]) -> Vec<Result<()>> {
 }
 
 /// The queues of one source. With a pattern, they follow the topics of the cluster.
-pub(super) struct SourceQueues {
-    pub(super) consumers: Arc<Consumers>,
+struct SourceQueues {
+    consumers: Arc<Consumers>,
     /// Wakes the driver when a fetch may find something.
-    pub(super) arrived: Arc<Notify>,
+    arrived: Arc<Notify>,
     /// The reason why a topic that matches the pattern is not read.
-    pub(super) refusal: Mutex<Option<Error>>,
+    refusal: Mutex<Option<Error>>,
     /// True if any queue was keyed when the source opened. The order then applies to all.
-    pub(super) is_keyed: bool,
+    is_keyed: bool,
     selection: Selection,
     options: SourceOptions,
     /// Replaced as a whole, so that callers can iterate over a snapshot without the lock.
@@ -284,11 +284,7 @@ pub(super) struct SourceQueues {
 
 impl SourceQueues {
     /// Checks the queues that a name stands for, and waits until their member has joined its group.
-    pub(super) async fn open(
-        consumers: &Arc<Consumers>,
-        name: &str,
-        options: &SourceOptions,
-    ) -> Result<Self> {
+    async fn open(consumers: &Arc<Consumers>, name: &str, options: &SourceOptions) -> Result<Self> {
         let mut queues = Self {
             consumers: Arc::clone(consumers),
             arrived: Arc::default(),
@@ -350,13 +346,13 @@ impl SourceQueues {
         Arc::clone(&self.all.lock())
     }
 
-    pub(super) fn topic_consumers(&self) -> Vec<Arc<TopicConsumer>> {
+    fn topic_consumers(&self) -> Vec<Arc<TopicConsumer>> {
         self.all().iter().flat_map(|queue| queue.topic_consumers()).collect()
     }
 
     /// Returns an error if no queue works, or if one has a permanent error. An error would pause the working queues,
     /// too, so the periodic check reports a transient fault of only some.
-    pub(super) fn health(&self) -> Result<()> {
+    fn health(&self) -> Result<()> {
         let queues = self.all();
         let mut errors: Vec<_> = queues.iter().filter_map(|queue| queue.health().err()).collect();
         // A topic that is deleted no longer matches.
@@ -367,7 +363,7 @@ impl SourceQueues {
     }
 
     /// Asks the cluster for new topics and new permissions, if that is due.
-    pub(super) async fn refresh(&self) -> Result<()> {
+    async fn refresh(&self) -> Result<()> {
         let due = after(*self.refreshed_at.lock(), self.consumers.clients.cluster.options.refresh_interval());
         if SystemClock.now() < due {
             return Ok(());
@@ -405,7 +401,7 @@ impl SourceQueues {
         Ok(())
     }
 
-    pub(super) async fn close(&self) -> Result<()> {
+    async fn close(&self) -> Result<()> {
         // The shared clients end with their last source, also if the program keeps a closed one.
         let queues = take(&mut *self.all.lock());
         join_all(queues.iter().map(|queue| queue.close())).await.into_iter().collect()
@@ -423,7 +419,7 @@ fn all_or_errors(checked: Vec<Result<CheckedQueue>>) -> Result<Vec<CheckedQueue>
 }
 
 /// A queue that has passed its checks.
-pub(super) struct CheckedQueue {
+struct CheckedQueue {
     queue: String,
     is_keyed: bool,
     feed: Arc<Feed>,
@@ -431,7 +427,7 @@ pub(super) struct CheckedQueue {
 }
 
 impl CheckedQueue {
-    pub(super) async fn new(
+    async fn new(
         consumers: &Arc<Consumers>,
         queue: &str,
         options: &SourceOptions,
@@ -454,24 +450,24 @@ impl CheckedQueue {
     }
 
     /// Returns true if the group has commits in this topic, or does not start at the end.
-    pub(super) fn skips_nothing(&self) -> bool {
+    fn skips_nothing(&self) -> bool {
         self.feed.skipped_partitions.load(SeqCst) == 0
     }
 
     /// Reads a topic from its start whatever `auto.offset.reset` says, because it is newer than the group.
-    pub(super) fn skip_nothing(self) -> Self {
+    fn skip_nothing(self) -> Self {
         self.feed.skipped_partitions.store(0, SeqCst);
         self
     }
 
     /// Leaves out the retries that other queues keep in this topic.
-    pub(super) fn skip_retries(self) -> Self {
+    fn skip_retries(self) -> Self {
         self.feed.skips_retries.store(true, SeqCst);
         self
     }
 
     /// Starts to read, and does not wait for the group.
-    pub(super) fn start(self, consumers: &Arc<Consumers>, arrived: &Arc<Notify>) -> Result<SourceQueue> {
+    fn start(self, consumers: &Arc<Consumers>, arrived: &Arc<Notify>) -> Result<SourceQueue> {
         let Self { queue, is_keyed, feed, permissions } = self;
         let main = Arc::new(TopicConsumer::start(consumers, &feed.topic.clone(), feed)?);
         let (consumers, arrived) = (Arc::clone(consumers), Arc::clone(arrived));
@@ -503,10 +499,10 @@ fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
 }
 
 /// One queue of a source: its main topic, and its retries.
-pub(super) struct SourceQueue {
-    pub(super) name: String,
-    pub(super) is_keyed: bool,
-    pub(super) main: Arc<TopicConsumer>,
+struct SourceQueue {
+    name: String,
+    is_keyed: bool,
+    main: Arc<TopicConsumer>,
     /// Set once the source may read the retries.
     retries: OnceLock<Arc<RetryConsumer>>,
     consumers: Arc<Consumers>,
@@ -514,12 +510,12 @@ pub(super) struct SourceQueue {
 }
 
 impl SourceQueue {
-    pub(super) fn destinations(&self) -> &Arc<Destinations> {
+    fn destinations(&self) -> &Arc<Destinations> {
         &self.main.feed.destinations
     }
 
     /// Waits until the member has joined its group. Only the first queues of a broker wait for a rebalance.
-    pub(super) async fn until_joined(&self) -> Result<()> {
+    async fn until_joined(&self) -> Result<()> {
         let TopicConsumer { feed, member, .. } = &*self.main;
         member.until_joined().await?;
         let skipped @ 1.. = feed.skipped_partitions.load(SeqCst) else { return Ok(()) };
@@ -547,17 +543,17 @@ impl SourceQueue {
     }
 
     /// Returns the topics that are being read.
-    pub(super) fn topic_consumers(&self) -> impl Iterator<Item = Arc<TopicConsumer>> + use<> {
+    fn topic_consumers(&self) -> impl Iterator<Item = Arc<TopicConsumer>> + use<> {
         once(Arc::clone(&self.main)).chain(self.retries.get().and_then(|retries| retries.consumer()))
     }
 
     /// Returns the reason why no records arrive.
-    pub(super) fn health(&self) -> Result<()> {
+    fn health(&self) -> Result<()> {
         self.main.health().and_then(|()| self.retries.get().map_or(Ok(()), |retries| retries.health()))
     }
 
     /// Finds out if retries that wait in the process can use their topic now.
-    pub(super) async fn check_retries(&self) -> Result<()> {
+    async fn check_retries(&self) -> Result<()> {
         let destinations = self.destinations();
         if destinations.refusal.lock().is_none() {
             return Ok(());
@@ -589,7 +585,7 @@ impl SourceQueue {
         Ok(())
     }
 
-    pub(super) async fn close(&self) -> Result<()> {
+    async fn close(&self) -> Result<()> {
         let retries =
             async { if let Some(retries) = self.retries.get() { retries.close().await } else { Ok(()) } };
         let (main, retries) = tokio::join!(self.main.close(), retries);
@@ -601,7 +597,7 @@ impl SourceQueue {
 ///
 /// Otherwise they are only warnings, because the status would flip between stalled and working while other partitions
 /// deliver.
-pub(super) fn findings(queues: &SourceQueues, is_quiet: bool) -> Findings {
+fn findings(queues: &SourceQueues, is_quiet: bool) -> Findings {
     let (mut findings, all, topic_consumers) = (Findings::default(), queues.all(), queues.topic_consumers());
     let about_partitions = |cause: &str, find: fn(&Feed) -> Vec<i32>| {
         let mut found =

@@ -29,12 +29,12 @@ const WRONG_LOGIN: &str = "check the credentials";
 /// The subject of a request, for its errors.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
-    pub(super) operation: &'static str,
+    operation: &'static str,
     pub(super) topic: &'a str,
-    pub(super) role: Role,
-    pub(super) group: &'a str,
+    role: Role,
+    group: &'a str,
     /// The name of the permission on the topic.
-    pub(super) permission: &'static str,
+    permission: &'static str,
 }
 
 impl<'a> Request<'a> {

@@ -189,7 +189,7 @@ impl Lifecycle<'_> {
 /// Returns an error if a group other than that of the URL has unread records in a topic, or if that is unknown.
 ///
 /// Kafka records neither who owns a topic nor who reads it, so this asks each group of the cluster.
-pub(super) async fn check_deletion(clients: &Arc<Clients>, name: &str, role: Role) -> Result<()> {
+async fn check_deletion(clients: &Arc<Clients>, name: &str, role: Role) -> Result<()> {
     let own = clients.cluster.options.names.group.clone();
     // The client needs some group, although it joins none.
     let group = own.clone().unwrap_or_else(|| "windlass".into());

@@ -229,7 +229,7 @@ fn set_header<'a>(headers: &mut Vec<OutgoingHeader<'a>>, name: &'a str, value: C
 }
 
 /// Returns the stored form of a value, unless it needs JSON.
-pub(super) fn plain(value: &HeaderValue) -> Option<Option<&[u8]>> {
+fn plain(value: &HeaderValue) -> Option<Option<&[u8]>> {
     match value {
         HeaderValue::Null => Some(None),
         HeaderValue::Text(text) => Some(Some(text.as_bytes())),
@@ -238,7 +238,7 @@ pub(super) fn plain(value: &HeaderValue) -> Option<Option<&[u8]>> {
     }
 }
 
-pub(super) fn to_bytes<'a>(name: &str, value: &'a HeaderValue) -> Result<Option<Cow<'a, [u8]>>> {
+fn to_bytes<'a>(name: &str, value: &'a HeaderValue) -> Result<Option<Cow<'a, [u8]>>> {
     match plain(value) {
         Some(bytes) => Ok(bytes.map(Cow::from)),
         None => Ok(Some(write_value(name, value)?.to_string().into_bytes().into())),
@@ -439,7 +439,7 @@ fn read_origin(text: &str) -> Option<(i32, i64, Option<SystemTime>)> {
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, time(parts.next()?.parse().ok()?)))
 }
 
-pub(super) fn time(millis: i64) -> Option<SystemTime> {
+fn time(millis: i64) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_millis(millis.try_into().ok()?))
 }
 

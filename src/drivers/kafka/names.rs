@@ -336,7 +336,7 @@ impl Selection {
 }
 
 /// Returns true for a list or a pattern. The group in a name such as `dead@billing` can have any character.
-pub(super) fn is_several(name: &str) -> bool {
+fn is_several(name: &str) -> bool {
     name.starts_with('^') || name.contains(',') && !name.contains('@')
 }
 

@@ -392,7 +392,7 @@ fn connect(
 /// Handles the events of a client that has no records, for at most a second.
 ///
 /// Log lines overtake errors, so a refused login appears only after the last of them.
-pub(super) fn catch_up(client: &Client) {
+fn catch_up(client: &Client) {
     let end = after(SystemClock.now(), TICK * 10);
     // This count includes the events.
     while client.in_flight_count() > 0 && SystemClock.now() < end {

@@ -44,7 +44,7 @@ pub(super) struct Stream {
     pub(super) subjects: Vec<String>,
     pub(super) retention: String,
     pub(super) storage: String,
-    pub(super) persist_mode: String,
+    persist_mode: String,
     pub(super) discard: String,
     pub(super) discard_new_per_subject: bool,
     /// The time for which the stream remembers the ids of messages, in nanoseconds.
@@ -153,7 +153,7 @@ pub(super) struct Consumer {
     pub(super) paused: bool,
     /// The time of the server.
     #[serde(default, deserialize_with = "from_time")]
-    pub(super) ts: Option<SystemTime>,
+    ts: Option<SystemTime>,
     pub(super) delivered: Position,
     /// The position up to which all messages are acked.
     #[serde(default)]
@@ -213,7 +213,7 @@ pub(super) struct ConsumerConfig {
     pub(super) max_batch: i64,
     pub(super) max_bytes: i64,
     pub(super) max_expires: i64,
-    pub(super) metadata: BTreeMap<String, String>,
+    metadata: BTreeMap<String, String>,
 }
 
 impl ConsumerConfig {
@@ -230,7 +230,7 @@ pub(super) struct Stored {
     pub(super) subject: String,
     /// The time of its arrival, in the format of RFC 3339.
     #[serde(default)]
-    pub(super) time: String,
+    time: String,
     #[serde(default, deserialize_with = "from_base64")]
     hdrs: Bytes,
     #[serde(default, deserialize_with = "from_base64")]

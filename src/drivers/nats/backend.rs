@@ -300,7 +300,7 @@ impl Tools for Nats {
 ///
 /// A cluster accepts connections before it has elected its leaders. Checking for that while connecting would need
 /// another permission, so the calls wait instead.
-pub(super) struct Startup {
+struct Startup {
     /// The end of `startup_timeout_ms`. `None` stands for no limit.
     end: Option<Instant>,
     /// The time of the first call that JetStream has served.
@@ -308,19 +308,19 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    pub(super) fn begin(endpoint: &Endpoint) -> Self {
+    fn begin(endpoint: &Endpoint) -> Self {
         let timeout =
             Some(endpoint.startup_timeout.unwrap_or(STARTUP_LIMIT)).filter(|timeout| !timeout.is_zero());
         Self { end: timeout.map(|timeout| after(SystemClock.now(), timeout)), served_at: OnceLock::new() }
     }
 
     /// Repeats a call only if JetStream has not served any call yet. Afterwards, its own timeout applies.
-    pub(super) async fn if_first<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+    async fn if_first<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         if self.served_at.get().is_some() { call().await } else { Box::pin(self.repeat(call)).await }
     }
 
     /// Repeats a call while JetStream is not ready, until the startup is over. Each stream has its own election.
-    pub(super) async fn repeat<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+    async fn repeat<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         let mut next_warning = SystemClock.now();
         loop {
             let error = match call().await {

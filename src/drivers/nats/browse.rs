@@ -78,12 +78,7 @@ pub(super) async fn stats(api: Api<'_>, names: &Names) -> Result<QueueStats> {
     count(api, names, &main, redriven.as_ref()).await
 }
 
-pub(super) async fn count(
-    api: Api<'_>,
-    names: &Names,
-    main: &Queue,
-    redriven: Option<&Queue>,
-) -> Result<QueueStats> {
+async fn count(api: Api<'_>, names: &Names, main: &Queue, redriven: Option<&Queue>) -> Result<QueueStats> {
     let (mut ready, mut unacked) = (0, 0);
     for queue in redriven.into_iter().chain([main]) {
         ready += count_undelivered(api, queue).await?;
@@ -137,7 +132,7 @@ pub(super) async fn age_of_oldest(api: Api<'_>, names: &Names) -> Result<Option<
     Ok(age_of_earliest(times))
 }
 
-pub(super) fn age_of_earliest(times: Vec<SystemTime>) -> Option<Duration> {
+fn age_of_earliest(times: Vec<SystemTime>) -> Option<Duration> {
     times.into_iter().min().map(|time| SystemClock.wall().duration_since(time).unwrap_or_default())
 }
 
@@ -240,7 +235,7 @@ impl Reader<'_> {
 }
 
 /// Returns the first messages from the sequence `start` on that the filters of the consumer select.
-pub(super) async fn page(api: Api<'_>, queue: &Queue, start: u64, limit: usize) -> Result<Vec<Stored>> {
+async fn page(api: Api<'_>, queue: &Queue, start: u64, limit: usize) -> Result<Vec<Stored>> {
     let Queue { stream, consumer } = queue;
     let mut filters = checks::filters(&consumer.config);
     if filters.is_empty() {
@@ -407,7 +402,7 @@ async fn oldest_unacked(
 /// The server counts running messages, waiting retries and those of a killed process as one number. But a process that
 /// holds a message renews it within its lease, and the server shows the time of the last delivery or renewal.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Unacked {
+enum Unacked {
     /// Some may be in flight.
     Mixed,
     /// No process holds one, and an open pull gets none. So all wait for a retry.
@@ -417,7 +412,7 @@ pub(super) enum Unacked {
 }
 
 impl Unacked {
-    pub(super) fn of(consumer: &Consumer) -> Self {
+    fn of(consumer: &Consumer) -> Self {
         let backoff = consumer.config.backoff.iter().map(|nanos| Duration::from_nanos(nanos.unsigned_abs()));
         let lease = backoff.fold(consumer.config.lease(), Duration::max);
         match consumer.since(consumer.delivered.last_active) {
@@ -433,7 +428,7 @@ impl Unacked {
     }
 
     /// Returns the list to which the messages belong.
-    pub(super) fn part(self) -> Part {
+    fn part(self) -> Part {
         match self {
             Self::Mixed => Part::InFlight,
             Self::Delayed => Part::Delayed,
@@ -443,7 +438,7 @@ impl Unacked {
 }
 
 /// Returns the key of a message in the stream of `queue`: its sequence, which is negative if it is known to be delivered.
-pub(super) fn storage_key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> StorageKey {
+fn storage_key(queue: &Queue, names: &Names, sequence: u64, is_delivered: bool) -> StorageKey {
     match i64::try_from(sequence) {
         Ok(sequence) if is_private(&queue.stream, &names.group) => {
             StorageKey::Number(if is_delivered { -sequence } else { sequence })

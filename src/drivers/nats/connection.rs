@@ -64,7 +64,7 @@ const ANNOUNCED_HEAD_START: Duration = Duration::from_millis(250);
 const MAX_ANNOUNCED: usize = 32;
 
 /// The number of the subscription that receives all replies.
-pub(super) const REPLIES: u64 = 0;
+const REPLIES: u64 = 0;
 
 /// The number of pings that end the handshake. A second `INFO` comes between their pongs.
 const PINGS: usize = 2;
@@ -486,7 +486,7 @@ impl Servers {
     }
 
     /// Connects to the first server that replies.
-    pub(super) async fn connect(&self) -> Result<Opened> {
+    async fn connect(&self) -> Result<Opened> {
         let auth = &ClientAuth::load(&self.options).await?;
         let candidates = self.candidates();
         let (mut untried, mut attempts, mut errors) =
@@ -524,7 +524,7 @@ impl Servers {
     }
 
     /// Replaces the announced servers with those that `origin` has named.
-    pub(super) fn learn(&self, addresses: &[String], origin: &Server, is_encrypted: bool) {
+    fn learn(&self, addresses: &[String], origin: &Server, is_encrypted: bool) {
         if addresses.is_empty() || self.options.ignores_discovered {
             return;
         }
@@ -537,7 +537,7 @@ impl Servers {
     }
 
     /// Tries this server last from now on. Returns false if there is no other one.
-    pub(super) fn avoid(&self, address: &Address) -> bool {
+    fn avoid(&self, address: &Address) -> bool {
         let others: Vec<_> = self
             .candidates()
             .into_iter()
@@ -574,12 +574,12 @@ pub(super) struct ServerInfo {
     tls_available: bool,
     nonce: String,
     /// The name of the cluster. Empty for a single server.
-    pub(super) cluster: String,
+    cluster: String,
     /// The addresses of the servers of the cluster.
-    pub(super) connect_urls: Vec<String>,
+    connect_urls: Vec<String>,
     /// True if the server is about to stop.
     #[serde(rename = "ldm")]
-    pub(super) is_lame_duck: bool,
+    is_lame_duck: bool,
 }
 
 impl ServerInfo {
@@ -588,7 +588,7 @@ impl ServerInfo {
         self.version.split(['.', '-']).take(3).map(|number| number.parse().unwrap_or(0)).ge(version)
     }
 
-    pub(super) fn read(json: &[u8]) -> Result<Self> {
+    fn read(json: &[u8]) -> Result<Self> {
         serde_json::from_slice(json).map_err(|_| wire::not_nats())
     }
 }
@@ -610,20 +610,20 @@ struct Connect<'a> {
 
 /// A server to connect to.
 #[derive(Clone)]
-pub(super) struct Server {
-    pub(super) address: Address,
+struct Server {
+    address: Address,
     /// If set, the connection is encrypted, and the certificate has this name unless `tls_server_name` is set.
-    pub(super) tls_name: Option<String>,
+    tls_name: Option<String>,
 }
 
 /// The current login and certificates. Load them for each connect, because they can be rotated.
-pub(super) struct ClientAuth {
+struct ClientAuth {
     login: Login,
     encryption: Option<Encryption>,
 }
 
 impl ClientAuth {
-    pub(super) async fn load(options: &Options) -> Result<Self> {
+    async fn load(options: &Options) -> Result<Self> {
         let load = |tls| Encryption::load(tls, Trust::FileAndSystem);
         let encryption = options.endpoint.tls.as_ref().map(load).transpose()?;
         Ok(Self { login: Login::load(options).await?, encryption })
@@ -638,21 +638,21 @@ impl ClientAuth {
 }
 
 /// A connection that is logged in.
-pub(super) struct Opened {
-    pub(super) socket: Socket,
+struct Opened {
+    socket: Socket,
     /// The bytes that have arrived after the handshake.
-    pub(super) input: BytesMut,
+    input: BytesMut,
     /// Has a `tls_name` if the connection is encrypted.
-    pub(super) server: Server,
-    pub(super) info: ServerInfo,
+    server: Server,
+    info: ServerInfo,
     /// True if `info` has arrived through TLS.
-    pub(super) is_info_encrypted: bool,
+    is_info_encrypted: bool,
     /// The start of the subjects for replies.
-    pub(super) inbox: String,
+    inbox: String,
 }
 
 /// Connects. The caller sets the timeout.
-pub(super) async fn handshake(options: &Options, auth: &ClientAuth, server: &Server) -> Result<Opened> {
+async fn handshake(options: &Options, auth: &ClientAuth, server: &Server) -> Result<Opened> {
     let name = server.tls_name.as_ref().unwrap_or(&server.address.name);
     let mut socket = socket::open(&server.address, None).await?;
     if options.tls_first {
@@ -732,7 +732,7 @@ async fn next_operation(socket: &mut Socket, input: &mut BytesMut) -> Result<Ope
 /// The credentials in `CONNECT`: a password, a token, or the signature of a `creds` file. An empty field counts as
 /// missing.
 #[derive(Clone, Default, Serialize)]
-pub(super) struct Login {
+struct Login {
     user: String,
     pass: String,
     auth_token: String,
@@ -745,7 +745,7 @@ pub(super) struct Login {
 
 impl Login {
     /// Reads the current login. Call it for each connect.
-    pub(super) async fn load(options: &Options) -> Result<Self> {
+    async fn load(options: &Options) -> Result<Self> {
         let login = options.creds.as_deref().map(read_creds).transpose()?.unwrap_or_default();
         Ok(match options.endpoint.login().await? {
             Credentials { user: Some(user), password: Some(pass) } => Self { user, pass, ..login },
@@ -757,7 +757,7 @@ impl Login {
     }
 
     /// Signs the challenge of the server, if there is a key.
-    pub(super) fn sign(mut self, nonce: &str) -> Result<Self> {
+    fn sign(mut self, nonce: &str) -> Result<Self> {
         if let Some(key) = &self.key {
             let signature = key.sign(nonce.as_bytes()).map_err(|_| {
                 invalid(

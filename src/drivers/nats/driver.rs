@@ -72,41 +72,41 @@ const BODY_SIZE: &str = "Nats-Msg-Size";
 const TTL_HEADER: &str = "Nats-TTL";
 
 /// The facts that the deliveries of one fetch share.
-pub(super) struct Batch {
-    pub(super) puller: Arc<Puller>,
+struct Batch {
+    puller: Arc<Puller>,
     /// The connection on which the batch has arrived. After a reconnect, the server may have forgotten it.
-    pub(super) session: Weak<Session>,
+    session: Weak<Session>,
     /// The time at which the pull request was sent. The leases count from here.
     asked_at: Instant,
-    pub(super) arrived_at: Instant,
-    pub(super) epoch: Arc<Epoch>,
+    arrived_at: Instant,
+    epoch: Arc<Epoch>,
 }
 
 /// One delivery.
 pub(super) struct Delivered {
-    pub(super) batch: Arc<Batch>,
+    batch: Arc<Batch>,
     /// Shares its bytes with the message.
-    pub(super) frame: Frame,
-    pub(super) metadata: AckMetadata,
+    frame: Frame,
+    metadata: AckMetadata,
     /// The sequences of its parts, which are deleted after the ack.
-    pub(super) parts: Vec<u64>,
+    parts: Vec<u64>,
     /// True once the dead-letter queue has a copy. Then each further action only acks the message.
-    pub(super) is_copied: AtomicBool,
+    is_copied: AtomicBool,
     /// The time at which the request for the message, or its last renewal, was sent.
-    pub(super) leased_at: Mutex<Instant>,
+    leased_at: Mutex<Instant>,
 }
 
 impl Delivered {
-    pub(super) fn durable(&self) -> &Durable {
+    fn durable(&self) -> &Durable {
         &self.batch.puller.durable
     }
 
-    pub(super) fn sequence(&self) -> u64 {
+    fn sequence(&self) -> u64 {
         self.metadata.position.stream_seq
     }
 
     /// Returns true if the consumer was replaced or reset since this delivery, so that it must not be acked.
-    pub(super) fn is_forgotten(&self) -> bool {
+    fn is_forgotten(&self) -> bool {
         self.batch.epoch.has_forgotten(self.sequence())
     }
 }
@@ -115,11 +115,11 @@ pub(super) type Token = Arc<Delivered>;
 
 /// The faults that the last check has found outside of the consumers. While one is set, the affected settlements fail.
 #[derive(Clone, Default)]
-pub(super) struct Hazards {
+struct Hazards {
     /// Acks would also reach a consumer in [another domain](super::domains). This also stops fetching.
-    pub(super) acks: Option<Error>,
+    acks: Option<Error>,
     /// The dead-letter queue would lose messages.
-    pub(super) dead_letters: Option<Error>,
+    dead_letters: Option<Error>,
 }
 
 /// A running fetch. It owns its state, so that it can outlive one call of [`Driver::fetch`].
@@ -284,16 +284,16 @@ impl Driver for NatsDriver {
 /// The engine can run these at the same time. Each lock guards one independent value, and only `prepared_until` is held
 /// across an await. Each delivery keeps its [`Puller`] alive, and [`has_deliveries`](Self::has_deliveries) counts those
 /// references, so nothing else may keep a clone of `main` or `redriven`.
-pub(super) struct Receiver {
-    pub(super) names: Names,
-    pub(super) main: Arc<Puller>,
+struct Receiver {
+    names: Names,
+    main: Arc<Puller>,
     /// The redrive queue of an existing stream.
-    pub(super) redriven: Option<Arc<Puller>>,
-    pub(super) hazards: Mutex<Hazards>,
+    redriven: Option<Arc<Puller>>,
+    hazards: Mutex<Hazards>,
     /// The `max_age` of the main stream at the last check. A redrive queue has none.
-    pub(super) max_age: Mutex<Option<Duration>>,
+    max_age: Mutex<Option<Duration>>,
     /// True if the caller depends on the order of the messages.
-    pub(super) is_ordered: AtomicBool,
+    is_ordered: AtomicBool,
     /// The time of the next fetch from the redrive queue.
     redrive_due: Mutex<Instant>,
     /// The time at which an ordered source checks for unacked messages again.
@@ -303,7 +303,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    pub(super) async fn open(session: &Arc<Session>, names: Names) -> Result<Self> {
+    async fn open(session: &Arc<Session>, names: Names) -> Result<Self> {
         let (main, redriven) = Box::pin(Queue::open(Api { session, operation: "open" }, &names)).await?;
         let max_age = Mutex::new(stream_max_age(&main.stream));
         let puller = |Queue { stream, consumer }| {
@@ -325,17 +325,17 @@ impl Receiver {
         })
     }
 
-    pub(super) fn pullers(&self) -> impl Iterator<Item = &Arc<Puller>> {
+    fn pullers(&self) -> impl Iterator<Item = &Arc<Puller>> {
         once(&self.main).chain(&self.redriven)
     }
 
     /// Returns true while the source has a message, whether in flight or prefetched.
-    pub(super) fn has_deliveries(&self) -> bool {
+    fn has_deliveries(&self) -> bool {
         self.pullers().any(|puller| Arc::strong_count(puller) > 1)
     }
 
     /// Creates the dead-letter queue of an exclusive queue. It outlives the owner, so it waits for the first dead letter.
-    pub(super) async fn prepare_dead_letters(&self, api: Api<'_>) -> Result<()> {
+    async fn prepare_dead_letters(&self, api: Api<'_>) -> Result<()> {
         if self.names.exclusive.is_none() || self.names.is_dead_letter_queue() {
             return Ok(());
         }
@@ -348,11 +348,7 @@ impl Receiver {
     }
 
     /// Takes a batch from the redrive queue if one is due, or else from the main queue.
-    pub(super) async fn fetch(
-        &self,
-        connection: &PooledConnection,
-        limits: Fetch,
-    ) -> Result<Vec<(Message, Token)>> {
+    async fn fetch(&self, connection: &PooledConnection, limits: Fetch) -> Result<Vec<(Message, Token)>> {
         if let Some(puller) = self.redriven.as_ref().filter(|_| *self.redrive_due.lock() <= SystemClock.now())
         {
             let fetched = self.fetch_from(connection, puller, limits, REDRIVE_WAIT).await;
@@ -457,7 +453,7 @@ impl Receiver {
     }
 
     /// Returns the message of a delivery, and the sequences of its parts.
-    pub(super) async fn read(
+    async fn read(
         &self,
         api: Api<'_>,
         durable: &Durable,
@@ -475,7 +471,7 @@ impl Receiver {
 
     /// Returns the error that names a deleted stream or consumer, or the claim that has taken their name. `None` if both
     /// exist, or if that is unknown.
-    pub(super) async fn explain(&self, session: &Arc<Session>, puller: &Arc<Puller>) -> Option<Error> {
+    async fn explain(&self, session: &Arc<Session>, puller: &Arc<Puller>) -> Option<Error> {
         if puller.durable.read_with_timeout(session, "receive").await.ok()?.is_some() {
             return None;
         }
@@ -494,7 +490,7 @@ impl Receiver {
     }
 
     /// Waits until the main queue or the redrive queue may have a message. Returns at once if only fetching is safe.
-    pub(super) async fn watch(&self, session: &Arc<Session>) -> Result<()> {
+    async fn watch(&self, session: &Arc<Session>) -> Result<()> {
         let may_watch = session.server.is_at_least(WATCHING_SINCE)
             && self.pullers().all(|puller| puller.may_watch())
             && self.hazards.lock().acks.is_none();
@@ -539,12 +535,12 @@ impl Receiver {
 }
 
 /// Returns the age at which a stream deletes its messages, if it does.
-pub(super) fn stream_max_age(stream: &Stream) -> Option<Duration> {
+fn stream_max_age(stream: &Stream) -> Option<Duration> {
     u64::try_from(stream.max_age).ok().filter(|nanos| *nanos > 0).map(Duration::from_nanos)
 }
 
 /// Returns the shorter of a message's TTL and the `max_age` of its stream. A TTL of `never` exempts it from both.
-pub(super) fn message_max_age(frame: &Frame, max_age: Option<Duration>) -> Option<Duration> {
+fn message_max_age(frame: &Frame, max_age: Option<Duration>) -> Option<Duration> {
     let Some(text) = frame.header(TTL_HEADER).and_then(|value| str::from_utf8(value).ok()) else {
         return max_age;
     };

@@ -247,7 +247,7 @@ pub(super) struct Epoch {
 
 impl Epoch {
     /// Notes that the server has forgotten the deliveries from this sequence on, and starts the next epoch.
-    pub(super) fn restart(current: &mut Arc<Self>, forgotten: u64) {
+    fn restart(current: &mut Arc<Self>, forgotten: u64) {
         *current = Arc::clone(&current.end.get_or_init(|| (forgotten, Arc::default())).1);
     }
 

@@ -449,7 +449,7 @@ fn found_no_stream(error: &Error) -> bool {
 
 /// The subjects of each stream that `publish_to` has used, to find out whether the stream takes a subject.
 #[derive(Default)]
-pub(super) struct SubjectCache(Mutex<HashMap<String, Vec<String>>>);
+struct SubjectCache(Mutex<HashMap<String, Vec<String>>>);
 
 impl SubjectCache {
     fn known(&self) -> MutexGuard<'_, HashMap<String, Vec<String>>> {
@@ -457,7 +457,7 @@ impl SubjectCache {
     }
 
     /// Asks the server before it returns false. Returns true for a user who may not ask.
-    pub(super) async fn takes(&self, api: Api<'_>, stream: &str, subject: &str) -> Result<bool> {
+    async fn takes(&self, api: Api<'_>, stream: &str, subject: &str) -> Result<bool> {
         let any = |patterns: &Vec<String>| patterns.iter().any(|pattern| matches(pattern, subject));
         if self.known().get(stream).is_some_and(any) {
             return Ok(true);
@@ -475,7 +475,7 @@ impl SubjectCache {
 }
 
 /// Returns true if a subject matches a pattern with the wildcards `*` and `>`.
-pub(super) fn matches(pattern: &str, subject: &str) -> bool {
+fn matches(pattern: &str, subject: &str) -> bool {
     let mut words = subject.split('.');
     for wanted in pattern.split('.') {
         match words.next() {
@@ -493,7 +493,7 @@ pub(super) fn matches(pattern: &str, subject: &str) -> bool {
 /// owner records where its messages begin, and a sweep keeps the stream for [`OWNER_CHECK_TIMEOUT`] after its last
 /// confirmation.
 #[derive(Default)]
-pub(super) struct DropDetector(tokio::sync::Mutex<OwnerChecks>);
+struct DropDetector(tokio::sync::Mutex<OwnerChecks>);
 
 #[derive(Default)]
 struct OwnerChecks {
@@ -504,7 +504,7 @@ struct OwnerChecks {
 
 impl DropDetector {
     /// Returns true if a stream has dropped the message that it has just confirmed. Returns false if that is unknown.
-    pub(super) async fn has_dropped(&self, api: Api<'_>, stream: &str, sequence: u64) -> bool {
+    async fn has_dropped(&self, api: Api<'_>, stream: &str, sequence: u64) -> bool {
         let confirmed_at = SystemClock.now();
         let check = async {
             // Concurrent publishes share one check.

@@ -187,7 +187,7 @@ impl Output {
         self.text.extend_from_slice(bytes);
     }
 
-    pub(super) fn put_body(&mut self, body: Bytes) {
+    fn put_body(&mut self, body: Bytes) {
         if body.len() < LARGE_BODY {
             self.put(&body);
         } else {

@@ -227,7 +227,7 @@ impl Profile {
 
     /// Commits without waiting for standbys. Otherwise, while a standby is lost, each fetch would lease messages and
     /// then time out, until they have too many deliveries. The price: a failover can deliver the latest messages again.
-    pub(super) fn without_standbys(mut self) -> Self {
+    fn without_standbys(mut self) -> Self {
         self.begin += "; SELECT set_config('synchronous_commit', 'local', true) \
                        WHERE current_setting('synchronous_commit') <> 'off'";
         self

@@ -34,7 +34,7 @@ pub(in crate::drivers) const MAX_EXPIRATION: Duration = Duration::from_millis(31
 pub(crate) const LONG_CONSUMER_TIMEOUT: i64 = 315_360_000_000;
 
 /// The `ttl` of AMQP 1.0 has 32 bits.
-pub(super) const MAX_TTL: Duration = Duration::from_millis(u32::MAX as u64);
+const MAX_TTL: Duration = Duration::from_millis(u32::MAX as u64);
 
 /// What an operator can do with waiting messages.
 const LIVE: LiveFacts = LiveFacts {
@@ -67,8 +67,8 @@ impl BrokerKind {
         has_topics: true,
         has_queue_list: false,
         routing: Routing::Exchanges,
-        check_new_name: check_new_name,
-        check_key: check_key,
+        check_new_name,
+        check_key,
         returning: Returning::OVERTAKING,
         wait_queues: WaitQueues::ForExclusive,
         retry_limits: RetryLimits { has_consumer_timeout: true, ..RetryLimits::NONE },
@@ -93,7 +93,7 @@ impl BrokerKind {
     pub(crate) const RABBITMQ: Self = Self {
         facts: BrokerFacts {
             has_delays: true,
-            check_name: check_name,
+            check_name,
             max_expiration: Some(MAX_EXPIRATION),
             live: LIVE,
             has_requests: true,
@@ -123,7 +123,7 @@ pub(crate) fn cause_of_death(reason: &str) -> Cause {
     })
 }
 
-pub(super) fn check_name(operation: &'static str, name: &str) -> Result<()> {
+fn check_name(operation: &'static str, name: &str) -> Result<()> {
     if name.is_ascii() || origin_of(name).unwrap_or(name).len() <= LONGEST_UNICODE {
         return Ok(());
     }
@@ -135,7 +135,7 @@ pub(super) fn check_name(operation: &'static str, name: &str) -> Result<()> {
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("name", name))
 }
 
-pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()> {
+fn check_new_name(operation: &'static str, queue: &str) -> Result<()> {
     if !dead_letter_queue(queue).starts_with("amq.") {
         return Ok(());
     }
@@ -143,7 +143,7 @@ pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()>
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 
-pub(super) fn check_key(operation: &'static str, key: &str) -> Result<()> {
+fn check_key(operation: &'static str, key: &str) -> Result<()> {
     if key.len() <= LONGEST_KEY {
         return Ok(());
     }

@@ -31,7 +31,7 @@ impl Retention {
         Ok(Self { max_age, max_messages })
     }
 
-    pub(crate) fn is_unlimited(self) -> bool {
+    fn is_unlimited(self) -> bool {
         self == Self::default()
     }
 

@@ -134,7 +134,7 @@ WHERE number = ?1";
 pub(super) struct Settings {
     pub(super) max_per_key: Option<u32>,
     /// `Some` during a conversion: the number of the message at which its next step goes on, downwards.
-    pub(super) converting: Option<i64>,
+    converting: Option<i64>,
 }
 
 impl Settings {

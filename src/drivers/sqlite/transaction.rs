@@ -50,7 +50,7 @@ pub(super) enum Access {
 pub(super) struct Transaction<'a> {
     pub(super) connection: &'a Connection,
     pub(super) waiters: &'a mut Waiters,
-    pub(super) options: &'a Options,
+    options: &'a Options,
     /// The start of the current job, in milliseconds since the Unix epoch.
     pub(super) now: i64,
     /// A queue that is known to exist, so that a burst of publishes looks it up once.

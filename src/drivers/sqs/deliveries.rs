@@ -76,11 +76,11 @@ pub(super) struct Deliveries {
     pub(super) queue: Queue,
     pub(super) checks: Checks,
     pub(super) receiver: Receiver,
-    pub(super) publisher: Arc<Publisher>,
+    publisher: Arc<Publisher>,
     /// True for a scan, whose tokens must not keep their messages in memory.
-    pub(super) only_reads: bool,
+    only_reads: bool,
     /// True after the warning that a delay was too long.
-    pub(super) has_shortened_delay: AtomicBool,
+    has_shortened_delay: AtomicBool,
 }
 
 impl Deliveries {
@@ -379,7 +379,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    pub(super) fn new(queue: &Queue, lease: Duration, options: &SourceOptions) -> Self {
+    fn new(queue: &Queue, lease: Duration, options: &SourceOptions) -> Self {
         let is_dead = options.dead_letters_of(&queue.text) == queue.text;
         Self {
             lease,
@@ -391,12 +391,7 @@ impl Receiver {
     }
 
     /// Returns messages, and the time from which SQS counts their delivery.
-    pub(super) async fn receive(
-        &self,
-        queue: &Queue,
-        max: usize,
-        wait: Duration,
-    ) -> Result<(Vec<SqsMessage>, Instant)> {
+    async fn receive(&self, queue: &Queue, max: usize, wait: Duration) -> Result<(Vec<SqsMessage>, Instant)> {
         let now = SystemClock.now();
         if !queue.name().is_fifo() {
             return Ok((self.request(queue, max, wait, None).await?, now));
@@ -438,7 +433,7 @@ impl Receiver {
     }
 
     /// Converts a message, and takes its body. `max_bytes` is the limit of the queue.
-    pub(super) async fn read(&self, queue: &Queue, received: &mut SqsMessage, max_bytes: usize) -> Message {
+    async fn read(&self, queue: &Queue, received: &mut SqsMessage, max_bytes: usize) -> Message {
         let origins = self.origins.as_ref().map(|origins| (origins, had_no_room(received, max_bytes)));
         let message = message::received(received, &queue.text, &self.body);
         if self.watches_for_envelopes.load(Ordering::Relaxed)

@@ -157,7 +157,7 @@ type Messages = Vec<(Message, Token)>;
 /// SQS can wait only by taking messages, and goes on with a request that its client has dropped. So each long poll runs
 /// in a separate task, which outlives the source. It requeues the messages that the source does not take.
 #[derive(Clone)]
-pub(super) struct LongPoll {
+struct LongPoll {
     deliveries: Arc<Deliveries>,
     state: watch::Sender<State>,
 }
@@ -177,7 +177,7 @@ struct State {
 }
 
 impl LongPoll {
-    pub(super) fn new(deliveries: &Arc<Deliveries>) -> Self {
+    fn new(deliveries: &Arc<Deliveries>) -> Self {
         Self { deliveries: Arc::clone(deliveries), state: watch::Sender::default() }
     }
 
@@ -193,7 +193,7 @@ impl LongPoll {
     }
 
     /// Returns the reply for a fetch, unless the fetch needs its own request.
-    pub(super) fn take(&self, max_messages: usize) -> Option<Messages> {
+    fn take(&self, max_messages: usize) -> Option<Messages> {
         self.change(|state| {
             (state.max_messages, state.is_wanted, state.has_failed) = (max_messages, true, false);
             (state.is_running || !state.arrived.is_empty()).then(|| take(&mut state.arrived))
@@ -201,7 +201,7 @@ impl LongPoll {
     }
 
     /// Polls until messages have arrived, a request has failed, or the redrive policy forbids it. Cancel safe.
-    pub(super) async fn wait(&self) {
+    async fn wait(&self) {
         loop {
             // SQS would move a message that a long poll has received after the end of its process.
             let is_forbidden = self.deliveries.checks.snapshot().settings.policy.moves_after(1);
@@ -223,7 +223,7 @@ impl LongPoll {
     }
 
     /// Requeues the messages that have arrived, without waiting for the running request.
-    pub(super) async fn stop(&self) -> Result<()> {
+    async fn stop(&self) -> Result<()> {
         let arrived = self.change(|state| {
             state.is_wanted = false;
             take(&mut state.arrived)

@@ -46,10 +46,10 @@ pub(super) const DEDUPLICATION: &str = "MessageDeduplicationId";
 const BASE64: &str = "data:;base64,";
 
 /// The header with the deliveries of the messages that this copy has replaced. Handlers do not see it.
-pub(super) const EARLIER_DELIVERIES: &str = "windlass-earlier-deliveries";
+const EARLIER_DELIVERIES: &str = "windlass-earlier-deliveries";
 
 /// The header with the data types of the attributes that have made room for the properties. Handlers do not see it.
-pub(super) const TYPES: &str = "windlass-attribute-types";
+const TYPES: &str = "windlass-attribute-types";
 
 /// The number of attributes that SQS allows.
 pub(super) const MAX_ATTRIBUTES: usize = 10;
@@ -83,11 +83,11 @@ pub struct Properties {
     /// The `MessageId` of SNS or the `id` of an event, if the [option](crate::source::Body) has opened an envelope.
     pub envelope_id: Option<String>,
     /// The data type of each header that was sent as an attribute.
-    pub(super) types: BTreeMap<String, String>,
+    types: BTreeMap<String, String>,
     /// The group, if another program has set it.
     pub(super) group: Option<String>,
     /// The body as it was sent, if the body of the message does not convert back to it.
-    pub(super) body: Option<String>,
+    body: Option<String>,
 }
 
 /// Leaves out the body, which is private data.
@@ -118,7 +118,7 @@ pub(super) fn body(message: &Message) -> String {
     }
 }
 
-pub(super) fn read_body(text: String) -> Bytes {
+fn read_body(text: String) -> Bytes {
     match text.strip_prefix(BASE64).map(|encoded| STANDARD.decode(encoded)) {
         Some(Ok(bytes)) => bytes.into(),
         _ => text.into(),
@@ -126,7 +126,7 @@ pub(super) fn read_body(text: String) -> Bytes {
 }
 
 /// Returns a header as an attribute, unless SQS refuses the value for this data type.
-pub(super) fn attribute(data_type: &str, value: &HeaderValue) -> Result<Option<MessageAttributeValue>> {
+fn attribute(data_type: &str, value: &HeaderValue) -> Result<Option<MessageAttributeValue>> {
     let attribute = MessageAttributeValue::builder().data_type(data_type);
     let attribute = match (value, data_type.starts_with("Binary")) {
         (HeaderValue::Text(text), false) if is_allowed(text) => attribute.string_value(text),
@@ -184,7 +184,7 @@ fn is_attribute_name(name: &str) -> bool {
 }
 
 /// Returns the properties and the headers that are no `native` attributes, as JSON.
-pub(super) fn properties(message: &Message, native: &Attributes) -> Result<Option<String>> {
+fn properties(message: &Message, native: &Attributes) -> Result<Option<String>> {
     let mut headers = message.headers().clone();
     native.keys().map(String::as_str).chain([DEDUPLICATION]).for_each(|name| drop(headers.remove(name)));
     // SQS refuses these characters, and JSON does not have to escape them.
@@ -382,7 +382,7 @@ fn rewrap(text: &str, message: &Message) -> Option<(String, envelope::Content)> 
 }
 
 /// Returns true for a header that only windlass may set.
-pub(super) fn is_own(name: &str) -> bool {
+fn is_own(name: &str) -> bool {
     name.starts_with("windlass-")
 }
 

@@ -35,7 +35,7 @@ use crate::message::Message;
 use crate::source::DeadLetter;
 
 /// The longest delay of a new message.
-pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(900);
+const LONGEST_DELAY: Duration = Duration::from_secs(900);
 
 /// The limit for the body and the attributes of a message. A queue can only lower it.
 pub(super) const MAX_BYTES: usize = 1 << 20;
@@ -294,20 +294,20 @@ pub(super) fn seconds(duration: Duration) -> i32 {
 
 /// The parts of a request that stores a message.
 #[derive(Clone)]
-pub(super) struct Outgoing {
-    pub(super) body: String,
-    pub(super) attributes: Attributes,
+struct Outgoing {
+    body: String,
+    attributes: Attributes,
     /// `None` stands for the delay of the queue.
-    pub(super) delay: Option<Duration>,
-    pub(super) group: Option<String>,
-    pub(super) deduplication: Option<String>,
-    pub(super) trace: Option<String>,
+    delay: Option<Duration>,
+    group: Option<String>,
+    deduplication: Option<String>,
+    trace: Option<String>,
     /// True for a FIFO queue. On a standard queue, a group has no order.
-    pub(super) has_order: bool,
+    has_order: bool,
 }
 
 impl Outgoing {
-    pub(super) fn new(queue: &str, body: String, attributes: Attributes) -> Self {
+    fn new(queue: &str, body: String, attributes: Attributes) -> Self {
         let has_order = Name::new(queue).is_fifo();
         Self { body, attributes, delay: None, group: None, deduplication: None, trace: None, has_order }
     }
@@ -343,7 +343,7 @@ impl Item for Outgoing {
 }
 
 /// Sends the messages for one queue, alone or in a batch.
-pub(super) struct Sender {
+struct Sender {
     connection: Arc<Connection>,
     queue: String,
     timeout: Duration,
@@ -352,7 +352,7 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    pub(super) fn new(connection: Arc<Connection>, queue: &str, timeout: Duration) -> Self {
+    fn new(connection: Arc<Connection>, queue: &str, timeout: Duration) -> Self {
         Self { connection, queue: queue.to_owned(), timeout, is_unreachable: AtomicBool::new(false) }
     }
 
@@ -411,7 +411,7 @@ impl Sender {
 }
 
 /// Returns the error that the caller of a publish gets.
-pub(super) fn for_caller(error: Error) -> Error {
+fn for_caller(error: Error) -> Error {
     match error.kind() {
         _ if is_absent(&error) => Error::new(ErrorKind::Unroutable, "publish"),
         // The queue may exist, so a message must not be given up as unroutable.
@@ -470,11 +470,11 @@ impl BatchSink for Sender {
 /// Caches the queues that deduplicate across groups, each with the expiry of its entry. The lock is fair, so that
 /// messages keep their order while one of them asks.
 #[derive(Default)]
-pub(super) struct DeduplicationScopes(tokio::sync::Mutex<HashMap<String, Instant>>);
+struct DeduplicationScopes(tokio::sync::Mutex<HashMap<String, Instant>>);
 
 impl DeduplicationScopes {
     /// Returns an error if a key would count only within its group. A role that may not read the setting passes.
-    pub(super) async fn check(&self, connection: &Arc<Connection>, queue: &str) -> Result<()> {
+    async fn check(&self, connection: &Arc<Connection>, queue: &str) -> Result<()> {
         let mut checked = self.0.lock().await;
         checked.retain(|_, end| SystemClock.now() < *end);
         if checked.contains_key(queue) {

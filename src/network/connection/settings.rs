@@ -257,7 +257,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    fn parse(name: &str) -> Option<Self> {
         let all = [Self::None, Self::Gzip, Self::Deflate, Self::Zstd, Self::Lz4];
         all.into_iter().find(|compression| name.trim().eq_ignore_ascii_case(compression.name()))
     }

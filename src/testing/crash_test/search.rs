@@ -198,7 +198,7 @@ fn variable(name: &str) -> Result<Option<String>, String> {
 }
 
 /// Returns one list for each kind of fault. Those that are easy to understand come first.
-pub(super) fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<Vec<Fault>> {
+fn possible_faults(trace: &Trace, has_second_instance: bool) -> Vec<Vec<Fault>> {
     // A service that fails by itself may need all of its attempts, and a timeout or a failed publish would cost one.
     let may_time_out = trace.serial.is_empty() && trace.messages.iter().all(|traced| !traced.was_retried);
     let is_unordered_input = |message, traced: &TracedMessage| {
@@ -299,7 +299,7 @@ fn pairs(trace: &Trace) -> Vec<Fault> {
 }
 
 /// Returns the plan of a seed, with some of the `possible` faults.
-pub(super) fn draw_plan(seed: u64, possible: &[Vec<Fault>]) -> Plan {
+fn draw_plan(seed: u64, possible: &[Vec<Fault>]) -> Plan {
     // The scheduler draws the order of the calls from `seed`, and this uses `!seed`, so that the order does not
     // depend on the faults that a reduction removes.
     let (mut random, mut faults) = (Random::new(!seed), Vec::new());

@@ -143,7 +143,7 @@ fn invalid(text: &'static str) -> Error {
 ///
 /// A browser sends each line break as CRLF, and shows or keeps some characters badly. So those become marks such as
 /// `⟨U+202E⟩`, and line breaks get back the form that they had.
-pub(super) struct Draft {
+struct Draft {
     /// Has LF for each line break.
     pub(super) text: String,
     /// True if all lines of the body end with CRLF. Otherwise, each CR is a mark.
@@ -166,7 +166,7 @@ impl Draft {
     }
 
     /// Returns the body for the text that the form has sent, unless that is unchanged.
-    pub(super) fn body_for(&self, sent: &str) -> Option<String> {
+    fn body_for(&self, sent: &str) -> Option<String> {
         let text = sent.replace("\r\n", "\n");
         (text != self.text)
             .then(|| without_marks(&if self.has_crlf { text.replace('\n', "\r\n") } else { text }))

@@ -138,7 +138,7 @@ impl Jobs {
     }
 
     /// Stores a new job for a planned change of waiting messages, or of a whole queue.
-    pub(super) fn add_repair(
+    fn add_repair(
         &self,
         task: Task,
         status: QueueStatus,
@@ -199,7 +199,7 @@ impl Jobs {
     }
 
     /// Returns a job, unless it is forgotten or was not confirmed in time.
-    pub(super) fn find(&self, id: &str) -> Option<Arc<Job>> {
+    fn find(&self, id: &str) -> Option<Arc<Job>> {
         let (mut jobs, now) = (self.jobs.lock(), self.clock.now());
         jobs.retain(|job| {
             now < after(job.planned_at, CONFIRMATION_TIMEOUT) || !matches!(*job.stage(), Stage::Planned(_))
@@ -295,7 +295,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn stage(&self) -> MutexGuard<'_, Stage> {
+    fn stage(&self) -> MutexGuard<'_, Stage> {
         self.stage.lock()
     }
 
@@ -319,14 +319,14 @@ pub(super) struct Preview {
 }
 
 /// A job goes through these in order, and runs at most once.
-pub(super) enum Stage {
+enum Stage {
     Planned(Work),
     Running,
     Ended(Result<Summary>),
 }
 
 /// The plan that a job runs.
-pub(super) enum Work {
+enum Work {
     Letters(Box<Plan>),
     Live(Box<live::Plan>),
 }

@@ -193,7 +193,7 @@ pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<
 ///
 /// Each page is a new scan. Between two of them, the queue can change its order, and gain or lose dead letters. So the
 /// order depends only on the dead letters themselves, and a page starts at a [`cursor`] instead of at an offset.
-pub(super) struct Pager<T> {
+struct Pager<T> {
     selection: Selection,
     /// The rows from the selection's cursor on, up to the first one of the next page. The number separates identical dead
     /// letters.
@@ -203,7 +203,7 @@ pub(super) struct Pager<T> {
     seen: u64,
 }
 
-pub(super) struct Paged<T> {
+struct Paged<T> {
     pub(super) rows: Vec<T>,
     /// The positions of the rows among all.
     pub(super) range: String,
@@ -216,7 +216,7 @@ impl<T> Pager<T> {
         Self { selection: selection.clone(), kept: BTreeMap::new(), earlier: 0, seen: 0 }
     }
 
-    pub(super) fn add(&mut self, message: &Message, row: impl FnOnce() -> T) {
+    fn add(&mut self, message: &Message, row: impl FnOnce() -> T) {
         let (Selection { from, skip, oldest_first, .. }, cursor) = (&self.selection, cursor(message));
         self.seen += 1;
         if !from.is_empty() && if *oldest_first { cursor < *from } else { cursor > *from } {
@@ -233,7 +233,7 @@ impl<T> Pager<T> {
         }
     }
 
-    pub(super) fn finish(self) -> Paged<T> {
+    fn finish(self) -> Paged<T> {
         let Self { selection, kept, earlier, seen } = self;
         let mut kept = Vec::from_iter(kept.into_iter().map(|((cursor, _), row)| (cursor, row)));
         if !selection.oldest_first {

@@ -132,7 +132,7 @@ impl Records {
 }
 
 impl Decoded {
-    pub(super) fn json(&self) -> Option<&str> {
+    fn json(&self) -> Option<&str> {
         self.json.as_ref()?.as_deref().ok()
     }
 

@@ -262,11 +262,11 @@ fn describe_flow(status: &QueueStatus) -> String {
 
 /// One number of a history, as the paths of an SVG image that is 100 units wide and 30 high.
 #[derive(Default)]
-pub(super) struct Chart {
+struct Chart {
     pub(super) line: String,
     pub(super) area: String,
     /// The highest value, and the time that the chart covers.
-    pub(super) peak: u64,
+    peak: u64,
     pub(super) span: Duration,
 }
 
@@ -305,7 +305,7 @@ impl Chart {
 }
 
 /// Explains a verdict to the person on call. Returns the title and the next step, if it is a warning.
-pub(super) fn advice(verdict: Verdict) -> Option<(String, &'static str)> {
+fn advice(verdict: Verdict) -> Option<(String, &'static str)> {
     Some(match verdict {
         Verdict::Stuck(StuckReason::NoConsumer) => (
             "Nothing consumes this queue".into(),

@@ -152,11 +152,11 @@ impl Tally {
 
 /// Bounds the memory for kinds. Has the number of entries in the lists of all groups.
 #[derive(Default)]
-pub(super) struct KindCounter(usize);
+struct KindCounter(usize);
 
 impl KindCounter {
     /// Counts a kind in the list of a group. A kind that once found no room never does, so each count is exact.
-    pub(super) fn add(&mut self, kinds: &mut Vec<(String, u64)>, kind: Option<&str>) {
+    fn add(&mut self, kinds: &mut Vec<(String, u64)>, kind: Option<&str>) {
         let Some(kind) = kind else { return };
         if let Some((_, count)) = kinds.iter_mut().find(|(known, _)| known == kind) {
             *count += 1;
@@ -167,6 +167,6 @@ impl KindCounter {
     }
 }
 
-pub(super) fn sort_kinds(kinds: &mut [(String, u64)]) {
+fn sort_kinds(kinds: &mut [(String, u64)]) {
     kinds.sort_by(|(a, of_a), (b, of_b)| (Reverse(of_a), a).cmp(&(Reverse(of_b), b)));
 }

@@ -48,7 +48,7 @@ impl Depth {
 impl DeadLetters {
     /// Returns the dead-letter queue. Fails with `NotFound` if the default one is missing on RabbitMQ, and no other is
     /// known.
-    pub(in crate::tools) async fn find(&self) -> Result<Location> {
+    pub(super) async fn find(&self) -> Result<Location> {
         let named = self.named_by_driver().await?;
         if !self.broker.live_facts().has_dead_letter_exchanges || !self.is_default(&named) {
             return Ok(named);

@@ -67,7 +67,7 @@ const CAUSES_OF_BROKERS: [&str; 6] =
     ["rejected", "expired", "maxlen", "delivery_limit", "max_receive_count", "unknown"];
 
 /// The margin for the time in a dead letter, which has whole seconds, and comes from the clock of another machine.
-pub(super) const SKEW: Duration = Duration::from_secs(60);
+const SKEW: Duration = Duration::from_secs(60);
 
 /// A dead letter that stays, and may have to move to the end of the queue.
 struct Held {
@@ -374,22 +374,22 @@ impl<'a> Pass<'a> {
 ///
 /// Such a pass goes beyond its count, and takes all dead letters from before its start. A newcomer has a later time, or a
 /// recent time and the id of a dead letter that the pass has taken.
-pub(super) struct LaggingCount {
+struct LaggingCount {
     start: SystemTime,
     /// The ids of the dead letters that have left the queue.
     taken: HashSet<Box<str>>,
 }
 
 impl LaggingCount {
-    pub(super) fn new(start: SystemTime) -> Self {
+    fn new(start: SystemTime) -> Self {
         Self { start, taken: HashSet::new() }
     }
 
-    pub(super) fn note_taken(&mut self, message: &Message) {
+    fn note_taken(&mut self, message: &Message) {
         self.taken.insert(message.id().into());
     }
 
-    pub(super) fn is_newcomer(&self, message: &Message) -> bool {
+    fn is_newcomer(&self, message: &Message) -> bool {
         let Some(at) = DeadLetter::of(message).map(|letter| letter.at).or(message.ready_at()) else {
             return false;
         };
@@ -406,10 +406,10 @@ impl LaggingCount {
 /// failed again is known by its mark. Any other has only its time, which has whole seconds and comes from another clock.
 /// So each recent dead letter is uncertain, and lets the pass take one more beyond its count, if that one can have been
 /// overtaken.
-pub(super) struct Overtaking {
+struct Overtaking {
     /// The marks of the copies that are redriven, and of those that move behind all others.
-    pub(super) redriven: Mark,
-    pub(super) demoted: Mark,
+    redriven: Mark,
+    demoted: Mark,
     start: SystemTime,
     /// The fingerprints of the dead letters that a plan has found before the start.
     planned: Option<Arc<HashSet<u64>>>,
@@ -421,7 +421,7 @@ pub(super) struct Overtaking {
 }
 
 impl Overtaking {
-    pub(super) fn new(start: SystemTime, planned: Option<Arc<HashSet<u64>>>) -> Self {
+    fn new(start: SystemTime, planned: Option<Arc<HashSet<u64>>>) -> Self {
         Self {
             redriven: Mark::random(),
             demoted: Mark::random(),
@@ -433,15 +433,15 @@ impl Overtaking {
         }
     }
 
-    pub(super) fn has_uncertain(&self) -> bool {
+    fn has_uncertain(&self) -> bool {
         self.uncertain_count > 0
     }
 
-    pub(super) fn is_own_copy(&self, message: &Message) -> bool {
+    fn is_own_copy(&self, message: &Message) -> bool {
         self.redriven.is_on(message) || self.demoted.is_on(message)
     }
 
-    pub(super) fn has_priorities(&self) -> bool {
+    fn has_priorities(&self) -> bool {
         self.counted.has_priorities()
     }
 
@@ -452,7 +452,7 @@ impl Overtaking {
     /// Returns true if a dead letter within the count is a newcomer. A time in the future only shows that a clock is
     /// wrong. One soon after the start may, too, unless the dead letter has a higher priority than one that has arrived
     /// before it.
-    pub(super) fn has_overtaken(&self, message: &Message, now: SystemTime) -> bool {
+    fn has_overtaken(&self, message: &Message, now: SystemTime) -> bool {
         let margin = if self.counted.may_be_passed_by(message) { Duration::ZERO } else { SKEW };
         let since_start =
             time_of_death(message).filter(|at| *at <= now).and_then(|at| at.duration_since(self.start).ok());
@@ -462,13 +462,13 @@ impl Overtaking {
 
     /// Returns true if a dead letter beyond the count is from before the start, so that a newcomer must have overtaken
     /// it.
-    pub(super) fn was_overtaken(&self, message: &Message) -> bool {
+    fn was_overtaken(&self, message: &Message) -> bool {
         let is_old = time_of_death(message).is_none_or(|at| at <= self.start);
         !self.is_own_copy(message)
             && (is_old && self.uncertain.may_have_passed(message) || self.is_planned(message))
     }
 
-    pub(super) fn note_within_count(&mut self, message: &Message) {
+    fn note_within_count(&mut self, message: &Message) {
         self.counted.note(message);
         let age = time_of_death(message).and_then(|at| self.start.duration_since(at).ok());
         if age.is_none_or(|age| age < SKEW) {
@@ -477,7 +477,7 @@ impl Overtaking {
         }
     }
 
-    pub(super) fn note_beyond_count(&mut self) {
+    fn note_beyond_count(&mut self) {
         self.uncertain_count = self.uncertain_count.saturating_sub(1);
     }
 }

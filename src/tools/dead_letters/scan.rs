@@ -232,18 +232,18 @@ impl DeadLetters {
 
 /// Keeps a value for each of the `limit` newest dead letters of a scan, which can have any order. Their times have whole
 /// seconds, so their order in the scan breaks ties.
-pub(super) struct ByAge<T> {
+struct ByAge<T> {
     kept: BTreeMap<(Option<SystemTime>, u64), T>,
     seen: u64,
     limit: usize,
 }
 
 impl<T> ByAge<T> {
-    pub(super) fn newest(limit: usize) -> Self {
+    fn newest(limit: usize) -> Self {
         Self { kept: BTreeMap::new(), seen: 0, limit }
     }
 
-    pub(super) fn add(&mut self, message: &Message, value: T) {
+    fn add(&mut self, message: &Message, value: T) {
         self.seen += 1;
         self.kept.insert((DeadLetter::of(message).map(|letter| letter.at), self.seen), value);
         if self.kept.len() > self.limit {
@@ -251,7 +251,7 @@ impl<T> ByAge<T> {
         }
     }
 
-    pub(super) fn finish(self) -> impl Iterator<Item = T> {
+    fn finish(self) -> impl Iterator<Item = T> {
         self.kept.into_values().rev()
     }
 }

@@ -281,15 +281,15 @@ fn advise_resuming(error: Error, number: u64) -> Error {
 }
 
 /// A line that is not empty.
-pub(super) struct Line {
-    pub(super) number: u64,
+struct Line {
+    number: u64,
     /// The size without the line break. If that exceeds the limit, only a part is kept.
-    pub(super) bytes: usize,
+    bytes: usize,
     raw: Vec<u8>,
 }
 
 impl Line {
-    pub(super) fn text(&self) -> &[u8] {
+    fn text(&self) -> &[u8] {
         self.raw.trim_ascii()
     }
 
@@ -299,7 +299,7 @@ impl Line {
 }
 
 /// Reads the lines that are not empty, with a look-ahead for the checks of the whole input.
-pub(super) struct Lines<R> {
+struct Lines<R> {
     input: R,
     max_bytes: usize,
     /// The number of the last line that was read, from 1.
@@ -311,11 +311,11 @@ pub(super) struct Lines<R> {
 }
 
 impl<R: AsyncBufRead + Unpin> Lines<R> {
-    pub(super) fn new(input: R, max_bytes: usize) -> Self {
+    fn new(input: R, max_bytes: usize) -> Self {
         Self { input, max_bytes, number: 0, count: 0, ahead: VecDeque::new() }
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<Line>> {
+    async fn next(&mut self) -> Result<Option<Line>> {
         match self.ahead.pop_front() {
             Some(line) => Ok(Some(line)),
             None => self.read().await,
@@ -323,7 +323,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
     }
 
     /// Returns an error if this valid body is a dump of messages, or if it is an array and all of the input.
-    pub(super) async fn refuse_list(&mut self, line: &Line) -> Result<()> {
+    async fn refuse_list(&mut self, line: &Line) -> Result<()> {
         if let Some(text) = dumps::explain(line.text()) {
             return Err(refusal(text, line.number));
         }
@@ -338,7 +338,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
     /// Returns an error if the next lines continue this invalid one. Some of them would pass for messages, such as `"rush"`.
     ///
     /// Two further lines decide that. If `first` was only cut off, they are two whole values, which no JSON has without a comma.
-    pub(super) async fn refuse_continued(&mut self, first: &Line) -> Result<()> {
+    async fn refuse_continued(&mut self, first: &Line) -> Result<()> {
         let mut text = first.text().to_vec();
         let only_opens = text.iter().all(|byte| b"[{ ".contains(byte));
         if first.bytes > self.max_bytes || !parse(&text).is_err_and(|error| error.is_eof()) {

@@ -171,7 +171,7 @@ impl Traffic {
         }
     }
 
-    pub(super) fn failures(&self) -> u64 {
+    fn failures(&self) -> u64 {
         self.retried + self.dead_lettered
     }
 

@@ -59,16 +59,16 @@ pub(super) enum Times {
 
 /// The rest of a body that is being read, with the limits that keep a small body from taking much time or memory.
 pub(super) struct Input<'a> {
-    pub(super) types: &'a Types,
-    pub(super) bytes: &'a [u8],
+    types: &'a Types,
+    bytes: &'a [u8],
     /// The numbers of items and of fields without bytes that may still follow.
-    pub(super) empty_items: usize,
-    pub(super) empty_fields: usize,
+    empty_items: usize,
+    empty_fields: usize,
     /// The bytes that the decimals so far have as text.
     decimal_bytes: usize,
-    pub(super) times: Times,
+    times: Times,
     /// True once a type has got a date, a time, a decimal or a UUID without asking for a form.
-    pub(super) has_used_default_form: bool,
+    has_used_default_form: bool,
 }
 
 impl<'a> Input<'a> {
@@ -85,7 +85,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    pub(super) fn count_decimal(&mut self, text: &str) -> Result<()> {
+    fn count_decimal(&mut self, text: &str) -> Result<()> {
         self.decimal_bytes += text.len();
         if self.decimal_bytes <= MAX_DECIMAL_MIB << 20 {
             return Ok(());
@@ -96,14 +96,14 @@ impl<'a> Input<'a> {
         )))
     }
 
-    pub(super) fn long(&mut self) -> Result<i64> {
+    fn long(&mut self) -> Result<i64> {
         varint::read(&mut self.bytes).ok_or_else(|| {
             Mismatch::new("the body is corrupt: a number is incomplete or too long; check the producer")
         })
     }
 
     /// Reads the index of a union branch or an enum symbol, and returns that one of `choices`.
-    pub(super) fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
+    fn choice<T>(&mut self, choices: &'a [T], what: &str) -> Result<&'a T> {
         let index = self.long()?;
         let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
         choice.ok_or_else(|| {
@@ -113,7 +113,7 @@ impl<'a> Input<'a> {
         })
     }
 
-    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8]> {
+    fn take(&mut self, length: usize) -> Result<&'a [u8]> {
         let left = self.bytes.len();
         let taken = self.bytes.split_off(..length);
         taken.ok_or_else(|| {
@@ -124,19 +124,19 @@ impl<'a> Input<'a> {
         })
     }
 
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         self.take(N)?.try_into().map_err(Mismatch::new)
     }
 
     /// Reads a length, and then that many bytes.
-    pub(super) fn sized(&mut self) -> Result<&'a [u8]> {
+    fn sized(&mut self) -> Result<&'a [u8]> {
         let length = self.long()?.try_into().map_err(|_| {
             Mismatch::new("the body is corrupt: a length is out of range; check the producer")
         })?;
         self.take(length)
     }
 
-    pub(super) fn text(&mut self) -> Result<&'a str> {
+    fn text(&mut self) -> Result<&'a str> {
         str::from_utf8(self.sized()?).map_err(|_| Mismatch::new("a string is not UTF-8; check the producer"))
     }
 
@@ -167,7 +167,7 @@ impl<'a> Input<'a> {
 }
 
 /// Takes one from the allowance for values without bytes. Fails if it is used up.
-pub(super) fn count_empty(left: &mut usize) -> Result<()> {
+fn count_empty(left: &mut usize) -> Result<()> {
     let too_many = || {
         Mismatch::new(format_args!(
             "the record exceeds the limit of {MAX_EMPTY_ITEMS} empty items, such as `null` in an array; \
@@ -658,7 +658,7 @@ impl<'de> VariantAccess<'de> for Branch<'_, '_> {
 }
 
 /// The key of a map. Avro stores a string, which can also be read as an integer or a boolean.
-pub(super) struct Key<'a>(pub(super) &'a str);
+struct Key<'a>(pub(super) &'a str);
 
 macro_rules! parse {
     ($($method:ident => $visit:ident($of:ty),)+) => {$(
@@ -715,7 +715,7 @@ impl<'de> Deserializer<'de> for Key<'_> {
 }
 
 /// A byte of a text. It is only a `u8`, because "12" would otherwise be read into a `Vec<i64>` as `[49, 50]`.
-pub(super) struct Byte(pub(super) u8);
+struct Byte(pub(super) u8);
 
 impl<'de> Deserializer<'de> for Byte {
     type Error = Mismatch;

@@ -319,7 +319,7 @@ fn text(value: &Value) -> Option<Cow<'_, str>> {
 
 /// The reasons to choose a branch, best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
+enum Rank {
     /// A struct or an enum has the name of the branch.
     TypeName(NameMatch),
     /// The branch is an enum with a symbol for the variant.
@@ -333,17 +333,17 @@ pub(super) enum Rank {
 }
 
 /// A branch of a union, with its index and its type, and the value to write into it.
-pub(super) struct Candidate<'a> {
-    pub(super) rank: Rank,
-    pub(super) index: usize,
-    pub(super) of: &'a Type,
+struct Candidate<'a> {
+    rank: Rank,
+    index: usize,
+    of: &'a Type,
     pub(super) value: &'a Value,
 }
 
 /// Returns the branches to try, best first.
 ///
 /// If a name chooses a branch, no others follow. A `Deleted` with a wrong field would otherwise become a `Created`.
-pub(super) fn candidates<'a>(branches: &[&'a Type], value: &'a Value) -> Vec<Candidate<'a>> {
+fn candidates<'a>(branches: &[&'a Type], value: &'a Value) -> Vec<Candidate<'a>> {
     // In `Option<Keyword>` for `["null", "string"]`, `null` is taken by `None`, so `Keyword::Null` is a string.
     let is_null_taken = branches.len() <= 2 && value.layers().any(|layer| matches!(layer, Value::Some(_)));
     let mut found = Vec::new();

@@ -72,7 +72,7 @@ impl Watcher {
     }
 
     /// Checks the retry topics now.
-    pub(super) fn expect_retries(&self) {
+    fn expect_retries(&self) {
         self.shared.expects_retries.store(true, SeqCst);
         self.thread.wake();
     }
@@ -154,7 +154,7 @@ fn check_retries(
 /// Finds partitions that have records, but deliver none. The client reports neither an open transaction nor a missing
 /// leader as an error.
 #[derive(Default)]
-pub(super) struct Stalls {
+struct Stalls {
     search_at: Option<Instant>,
     /// The time since which each group has awaited an offset that exists, by group, topic, partition and offset.
     since: HashMap<(String, String, i32, i64), Instant>,
@@ -162,7 +162,7 @@ pub(super) struct Stalls {
 
 impl Stalls {
     /// Sets [`Feed::stalled_partitions`] if a search is due. Blocks.
-    pub(super) fn search(&mut self, inspector: Inspector<'_>, feeds: &[Arc<Feed>]) -> Result<()> {
+    fn search(&mut self, inspector: Inspector<'_>, feeds: &[Arc<Feed>]) -> Result<()> {
         let now = SystemClock.now();
         if now < *self.search_at.get_or_insert(after(now, STALL_INTERVAL)) {
             return Ok(());

@@ -170,7 +170,7 @@ impl Shares {
     }
 
     /// Returns how much a partition may still deliver: the rest of its reserve, and the pool.
-    pub(super) fn budget_for(&self, partition: &Ownership) -> Budget {
+    fn budget_for(&self, partition: &Ownership) -> Budget {
         let reserve = self.reserve.minus(partition.prefetched());
         // Each worker can get a record, however large the others are.
         let least = usize::from(!partition.has_waiting());
@@ -181,7 +181,7 @@ impl Shares {
     }
 
     /// Charges the pool for further records of a partition.
-    pub(super) fn spend(&mut self, partition: &Ownership, taken: Budget) {
+    fn spend(&mut self, partition: &Ownership, taken: Budget) {
         let reserve = self.reserve.minus(partition.prefetched());
         self.pool = self.pool.minus(taken.minus(reserve));
     }

@@ -340,8 +340,8 @@ impl Drop for Partition {
 /// A rebalance first calls [`revoke`](Self::revoke), after which no handler starts, and waits for the running ones,
 /// which can still settle. After [`lose`](Self::lose), settlements are refused as stale. Neither step is ever undone.
 pub(in crate::drivers::kafka) struct Ownership {
-    pub(super) feed: Weak<Feed>,
-    pub(super) role: Role,
+    feed: Weak<Feed>,
+    role: Role,
     pub(in crate::drivers::kafka) partition: i32,
     is_revoked: AtomicBool,
     is_lost: AtomicBool,
@@ -353,7 +353,7 @@ pub(in crate::drivers::kafka) struct Ownership {
 }
 
 impl Ownership {
-    pub(super) fn new(feed: Weak<Feed>, role: Role, partition: i32) -> Arc<Self> {
+    fn new(feed: Weak<Feed>, role: Role, partition: i32) -> Arc<Self> {
         Arc::new(Self {
             feed,
             role,
@@ -370,7 +370,7 @@ impl Ownership {
         self.is_revoked.store(true, SeqCst);
     }
 
-    pub(super) fn lose(&self) {
+    fn lose(&self) {
         self.revoke();
         self.is_lost.store(true, SeqCst);
     }
@@ -379,7 +379,7 @@ impl Ownership {
         self.is_revoked.load(SeqCst)
     }
 
-    pub(super) fn is_lost(&self) -> bool {
+    fn is_lost(&self) -> bool {
         self.is_lost.load(SeqCst)
     }
 
@@ -399,16 +399,16 @@ impl Ownership {
 
 /// An unfinished record.
 #[derive(Clone)]
-pub(super) struct Entry {
-    pub(super) stored: Stored,
+struct Entry {
+    stored: Stored,
     /// The offset of the record, after those that compaction and transactions have left empty. They finish with it.
-    pub(super) offsets: Range<i64>,
+    offsets: Range<i64>,
     /// The number of earlier deliveries that ended with a crash.
-    pub(super) crashes: u8,
+    crashes: u8,
 }
 
 impl Entry {
-    pub(super) fn offset(&self) -> i64 {
+    fn offset(&self) -> i64 {
         self.offsets.end - 1
     }
 }
@@ -429,7 +429,7 @@ struct Delivery {
 }
 
 impl Token {
-    pub(super) fn new(ownership: &Arc<Ownership>, entry: Entry, retry: Option<WaitingRetry>) -> Self {
+    fn new(ownership: &Arc<Ownership>, entry: Entry, retry: Option<WaitingRetry>) -> Self {
         let ownership = Arc::clone(ownership);
         Self(Arc::new(Delivery {
             ownership,
@@ -442,7 +442,7 @@ impl Token {
     }
 
     /// Returns the record at the first call. The engine can repeat an action, or requeue after an unknown outcome.
-    pub(super) fn settle(&self) -> Option<&Entry> {
+    fn settle(&self) -> Option<&Entry> {
         (!self.0.is_settled.swap(true, SeqCst)).then_some(&self.0.entry)
     }
 

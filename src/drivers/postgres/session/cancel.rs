@@ -43,7 +43,7 @@ pub(super) async fn cancel(token: &CancelToken, host: &Address, tls: &NamedTls) 
 }
 
 /// A stream that leaves its shutdown to the server.
-pub(super) struct Lingering<S>(S);
+struct Lingering<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
     fn poll_read(

@@ -33,9 +33,9 @@ pub(super) struct Api {
 /// A request that changes something.
 #[derive(Debug, Clone)]
 pub(super) struct Request {
-    pub(super) method: Method,
-    pub(super) path: Vec<String>,
-    pub(super) body: Value,
+    method: Method,
+    path: Vec<String>,
+    body: Value,
 }
 
 impl Api {

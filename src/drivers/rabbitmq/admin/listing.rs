@@ -118,7 +118,7 @@ fn or_empty<T: Default>(result: Result<T>, fact: &'static str) -> T {
 /// Returns the queues, each with its wait queues. `now` is the time since the Unix epoch.
 ///
 /// A wait queue whose queue is gone is listed by itself, so that its messages stay visible.
-pub(super) fn read_reports(
+fn read_reports(
     found: &[Value],
     history: &[Value],
     policies: &Policies<'_>,

@@ -381,10 +381,10 @@ impl Tools for Amqp10Backend {
 /// Keeps the order of a queue with a single active consumer, by making the prefetch always
 /// [ordered](Prefetch::ordered). No other consumer could take the messages that the source would requeue, and later
 /// ones would overtake them.
-pub(super) struct InOrder<S>(S);
+struct InOrder<S>(S);
 
 impl<S: MessageSource> InOrder<S> {
-    pub(super) fn new(source: S) -> Self {
+    fn new(source: S) -> Self {
         source.set_prefetch(Prefetch::default().with_ordered(true));
         Self(source)
     }
@@ -430,10 +430,10 @@ impl<S: MessageSource> MessageSource for InOrder<S> {
 
 /// The arguments of a queue, which tell the [`PriorityGuard`] how it treats priorities. `None` if the user has no
 /// permission for the queue.
-pub(super) struct Arguments(Option<Headers>);
+struct Arguments(Option<Headers>);
 
 impl Arguments {
-    pub(super) async fn find(server: &Server, queue: &str, is_first_inspection: bool) -> Result<Self> {
+    async fn find(server: &Server, queue: &str, is_first_inspection: bool) -> Result<Self> {
         match Management::new(server, "publish").describe(queue).await {
             Err(error) if is_forbidden(&error) => {
                 if is_first_inspection {

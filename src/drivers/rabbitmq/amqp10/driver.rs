@@ -539,7 +539,7 @@ impl Driver for Amqp10Driver {
 }
 
 /// Returns the outcome that delivers the message again after a delay, with its new attempt.
-pub(super) fn retry_outcome(token: &Token, queue: &str, message: &Message, delay: Duration) -> Modified {
+fn retry_outcome(token: &Token, queue: &str, message: &Message, delay: Duration) -> Modified {
     let returned = i64::from(token.returned.unwrap_or(0));
     let (name, owner) = owner_header(message.attempt().into(), -returned, queue);
     let counts = [(ATTEMPT, message.attempt().into()), (UNSETTLED, (-returned).into()), (name, owner.into())];
@@ -554,7 +554,7 @@ pub(super) fn retry_outcome(token: &Token, queue: &str, message: &Message, delay
 }
 
 /// Returns the outcome that moves the message to the dead-letter queue, with the cause.
-pub(super) fn dead_letter_outcome(token: &Token, message: &Message) -> Modified {
+fn dead_letter_outcome(token: &Token, message: &Message) -> Modified {
     // The kind of a message does not change, so an earlier record of it still holds.
     let outdated = DeadLetter::HEADERS.into_iter().filter(|name| *name != DeadLetter::KIND).chain([ATTEMPT]);
     let outdated = outdated.map(|name| (name, HeaderValue::from("")));
@@ -596,7 +596,7 @@ fn annotations<'a>(
 
 /// Prepares an ordered source for requeuing. It takes the messages that an earlier source has requeued, if those of
 /// this one would end up behind them.
-pub(super) async fn keep_order(
+async fn keep_order(
     Subscription { queue, checks, .. }: &Subscription,
     slot: &Slot,
     limits: Prefetch,
@@ -633,7 +633,7 @@ async fn take_step(queue: &str, slot: &Slot, most: usize) -> Result<bool> {
 /// The broker does not tell when it has enqueued a message, so the TTL counts from the publisher's timestamp. If the
 /// message should have expired by that, the timestamp is from an earlier time, as after a redrive, and the end is
 /// unknown.
-pub(super) fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now: SystemTime) -> Message {
+fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now: SystemTime) -> Message {
     let message = message.with_retention(queue_ttl);
     if message.deleted_at().is_some_and(|time| time < now) { message.with_retention(None) } else { message }
 }
@@ -643,11 +643,7 @@ pub(super) fn with_queue_ttl(message: Message, queue_ttl: Option<Duration>, now:
 ///
 /// The link holds such letters back, so that no release and no caller can requeue one. The source gets their copies
 /// instead.
-pub(super) async fn replace_over_limit_letters(
-    queue: &str,
-    slot: &Slot,
-    publisher: &Publisher,
-) -> Result<()> {
+async fn replace_over_limit_letters(queue: &str, slot: &Slot, publisher: &Publisher) -> Result<()> {
     let over_limit = slot.with(Link::take_over_limit)?;
     if over_limit.is_empty() {
         return Ok(());

@@ -132,9 +132,9 @@ pub(super) struct Link {
     /// True if the last message that arrived was requeued before, and is not suspected of a crash.
     is_among_requeued: bool,
     /// The link closes as soon as its messages are settled.
-    pub(super) released: bool,
+    released: bool,
     /// The task that waits for messages.
-    pub(super) waker: Waker,
+    waker: Waker,
 }
 
 impl Link {
@@ -199,7 +199,7 @@ impl Link {
         }
     }
 
-    pub(super) fn is_settled(&self) -> bool {
+    fn is_settled(&self) -> bool {
         self.fetched.is_empty()
     }
 
@@ -273,7 +273,7 @@ impl Link {
 
     /// Keeps the connection open. While messages are wanted, it also asks the queue for a reply, because a queue without a
     /// majority of its nodes looks like an empty one.
-    pub(super) fn queue_heartbeat(&mut self) -> Result<()> {
+    fn queue_heartbeat(&mut self) -> Result<()> {
         if self.credit == 0 {
             return self.session.queue(FrameBody::Empty);
         }
@@ -292,7 +292,7 @@ impl Link {
     }
 
     /// Queues a request to the management node. Its response is read together with the messages.
-    pub(super) fn queue_request(
+    fn queue_request(
         &mut self,
         operation: &'static str,
         request: Request,

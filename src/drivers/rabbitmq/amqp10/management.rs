@@ -359,14 +359,14 @@ impl Counter for Management<'_> {
 pub(super) struct Description {
     pub(super) name: String,
     /// Zero if the queue is slow.
-    pub(super) count: Depth,
-    pub(super) consumers: u32,
+    count: Depth,
+    consumers: u32,
     pub(super) declaration: Declaration,
     is_exclusive: bool,
 }
 
 impl Description {
-    pub(super) fn read(name: &str, reply: Value) -> Result<Self> {
+    fn read(name: &str, reply: Value) -> Result<Self> {
         let Value::Map(mut reply) = reply else {
             return Err(Error::new(ErrorKind::Other, "find queue")
                 .with_message("unexpected response from the broker: the queue description is not a map"));

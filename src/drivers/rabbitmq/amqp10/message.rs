@@ -35,18 +35,18 @@ const EMPTY_DATA: &[u8] = b"\x00\x53\x75\xa0\x00";
 /// For example, a handler sees a symbol as text, and a timestamp in whole seconds. A copy gets the received value,
 /// unless the program has changed its header.
 #[derive(Default)]
-pub(super) struct Sections {
-    pub(super) annotations: MessageAnnotations,
+struct Sections {
+    annotations: MessageAnnotations,
     pub(super) properties: Properties,
-    pub(super) application: ApplicationProperties,
+    application: ApplicationProperties,
     /// `None` for one section with bytes.
-    pub(super) body: Option<Body<Value>>,
-    pub(super) footer: Option<Footer>,
+    body: Option<Body<Value>>,
+    footer: Option<Footer>,
 }
 
 impl Sections {
     /// Returns the sections that a received or imported message has kept.
-    pub(super) fn of(message: &Message) -> Self {
+    fn of(message: &Message) -> Self {
         let encoded = message.metadata::<amqp::Properties>().and_then(|own| own.for_copies.sections.as_ref());
         let Some(Ok(kept)) = encoded.map(|encoded| decode(encoded)) else { return Self::default() };
         Self {
@@ -59,7 +59,7 @@ impl Sections {
     }
 
     /// Returns as much of a body as a copy needs in addition to its bytes.
-    pub(super) fn kind_of(body: &Body<Value>) -> Option<Body<Value>> {
+    fn kind_of(body: &Body<Value>) -> Option<Body<Value>> {
         let empty = |value| Some(Body::Value(AmqpValue(value)));
         match body {
             Body::Empty => None,
@@ -71,7 +71,7 @@ impl Sections {
     }
 
     /// Returns the sections as a message, or `None` if they are empty.
-    pub(super) fn encode(&self) -> Result<Option<Bytes>, serde_amqp::Error> {
+    fn encode(&self) -> Result<Option<Bytes>, serde_amqp::Error> {
         let Self { annotations, properties, application, body, footer } = self;
         let has_headers = !annotations.is_empty() || !application.is_empty();
         if !has_headers && *properties == Properties::default() && body.is_none() && footer.is_none() {
@@ -81,7 +81,7 @@ impl Sections {
     }
 
     /// Encodes a whole message. `data` stands for a body of `None`.
-    pub(super) fn write(&self, header: &[u8], data: &[&[u8]]) -> Result<Bytes, serde_amqp::Error> {
+    fn write(&self, header: &[u8], data: &[&[u8]]) -> Result<Bytes, serde_amqp::Error> {
         let mut start = header.to_vec();
         if !self.annotations.is_empty() {
             start.extend(to_vec(&self.annotations)?);

@@ -54,7 +54,7 @@ const BYTES_PER_PLACE: usize = 16 * 1_024;
 const DIRECT_REPLY: &str = "amq.rabbitmq.reply-to.";
 
 /// The limit for messages that wait for one connection, or for their outcome.
-pub(super) const MAX_UNCONFIRMED: u32 = 512;
+const MAX_UNCONFIRMED: u32 = 512;
 
 /// The shortest silence for which a host is left. Below the default timeout, so that one failed publish is enough.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -224,12 +224,12 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
 }
 
 /// A message in transit to the broker.
-pub(super) struct Outgoing {
+struct Outgoing {
     pub(super) address: String,
     /// The bytes that are not sent yet.
     pub(super) payload: Bytes,
-    pub(super) outcome: oneshot::Sender<Result<DeliveryState>>,
-    pub(super) _place: Arc<Place>,
+    outcome: oneshot::Sender<Result<DeliveryState>>,
+    _place: Arc<Place>,
 }
 
 impl Outgoing {
@@ -239,7 +239,7 @@ impl Outgoing {
 }
 
 /// A link on which each message names its address. A task writes the frames, so no caller can interrupt a message.
-pub(super) struct Sender {
+struct Sender {
     messages: mpsc::Sender<Outgoing>,
     max_size: usize,
     is_blocked: watch::Receiver<bool>,
@@ -255,7 +255,7 @@ impl reconnect::Link for Sender {
 }
 
 impl Sender {
-    pub(super) async fn open(server: Arc<Server>) -> Result<Self> {
+    async fn open(server: Arc<Server>) -> Result<Self> {
         let (mut session, host) = server.open().await?;
         let attached = with_timeout("publish", session.attach(sending(0, None))).await?;
         let (messages, waiting) = mpsc::channel(MAX_UNCONFIRMED as usize);
@@ -288,12 +288,12 @@ impl Sender {
     }
 
     /// Returns true during an alarm of the broker.
-    pub(super) fn is_blocked(&self) -> bool {
+    fn is_blocked(&self) -> bool {
         *self.is_blocked.borrow()
     }
 
     /// Returns the permit to send a message of this size.
-    pub(super) async fn reserve(&self, size: usize) -> Result<mpsc::OwnedPermit<Outgoing>> {
+    async fn reserve(&self, size: usize) -> Result<mpsc::OwnedPermit<Outgoing>> {
         check_size(
             "publish",
             size,

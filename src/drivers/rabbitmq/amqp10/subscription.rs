@@ -74,7 +74,7 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Opens a link on a new connection. If the queue does not answer there, the next one begins with another host.
-    pub(super) async fn attach(&self) -> Result<(Link, Address)> {
+    async fn attach(&self) -> Result<(Link, Address)> {
         let Self { server, queue, options, .. } = self;
         let (session, host) = server.open().await.map_err(|error| self.fail_connect(error))?;
         let limits = *self.limits.lock();
@@ -111,7 +111,7 @@ impl Subscription {
     }
 
     /// Opens a link, and describes its queue if the purpose needs that and the broker allows it.
-    pub(super) async fn link(&self) -> Result<(Link, Address, Option<Description>)> {
+    async fn link(&self) -> Result<(Link, Address, Option<Description>)> {
         match self.purpose {
             Usage::Browse => self.attach().await.map(|(link, host)| (link, host, None)),
             Usage::Own(exclusive) => {

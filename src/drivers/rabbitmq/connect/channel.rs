@@ -23,7 +23,7 @@ pub(in crate::drivers::rabbitmq) struct Channel {
 }
 
 impl Channel {
-    pub(in crate::drivers::rabbitmq) async fn open(
+    pub(super) async fn open(
         connection: &lapin::Connection,
         peer: &Peer,
         host: &Arc<Address>,

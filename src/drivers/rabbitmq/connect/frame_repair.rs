@@ -277,9 +277,9 @@ type Stream = RepairingStream<Compat<Socket>>;
 ///
 /// [`Connection`](super::connection::Connection) opens streams, so lapin never calls `register` and `tcp_connect_addr`.
 #[derive(Clone, Debug)]
-pub(in crate::drivers::rabbitmq) struct RepairingReactor(Tokio);
+pub(super) struct RepairingReactor(Tokio);
 
-pub(in crate::drivers::rabbitmq) fn runtime() -> Runtime<RuntimeParts<Tokio, RepairingReactor>> {
+pub(super) fn runtime() -> Runtime<RuntimeParts<Tokio, RepairingReactor>> {
     let tokio = Tokio::current();
     Runtime::new(RuntimeParts::new(tokio.clone(), RepairingReactor(tokio)))
 }

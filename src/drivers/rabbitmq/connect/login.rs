@@ -29,7 +29,7 @@ pub(in crate::drivers::rabbitmq) type GetConfig =
     Arc<dyn Fn() -> BoxFuture<'static, Result<Config>> + Send + Sync>;
 
 /// Reads the settings, for at most 10 s, because all sources wait for this call.
-pub(in crate::drivers::rabbitmq) async fn settings(config: &GetConfig) -> Result<Config> {
+pub(super) async fn settings(config: &GetConfig) -> Result<Config> {
     let config = within(&SystemClock, REPLY_TIMEOUT, config()).await;
     config.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, "read the settings")))
 }

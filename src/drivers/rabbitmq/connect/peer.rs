@@ -14,11 +14,11 @@ use crate::drivers::rabbitmq::rules::declaration::Version;
 const HEAD: usize = 7;
 
 /// The error with which the broker has closed a channel, once it has.
-pub(in crate::drivers::rabbitmq) type Refusal = Arc<OnceLock<AMQPError>>;
+pub(super) type Refusal = Arc<OnceLock<AMQPError>>;
 
 /// The broker at the other end of one connection.
 #[derive(Default)]
-pub(in crate::drivers::rabbitmq) struct Peer {
+pub(super) struct Peer {
     greeting: OnceLock<connection::Start>,
     /// Has an entry for the latest channel with each number.
     refusals: Mutex<HashMap<u16, Refusal>>,
@@ -28,7 +28,7 @@ pub(in crate::drivers::rabbitmq) struct Peer {
 
 impl Peer {
     /// Notes a method frame, and may change it. Returns false if lapin must not get the frame.
-    pub(in crate::drivers::rabbitmq) fn filter(&self, frame: &mut [u8]) -> bool {
+    pub(super) fn filter(&self, frame: &mut [u8]) -> bool {
         // Only the classes `connection` and `channel` matter.
         let [_, high, low, _, _, _, _, 0, 10 | 20, ..] = *frame else { return true };
         let Ok((_, method)) = parse_class(&frame[HEAD..]) else { return true };
@@ -62,7 +62,7 @@ impl Peer {
         self.refusals.lock()
     }
 
-    pub(in crate::drivers::rabbitmq) fn refusal(&self, channel: u16) -> Refusal {
+    pub(super) fn refusal(&self, channel: u16) -> Refusal {
         Arc::clone(self.refusals().entry(channel).or_default())
     }
 
@@ -82,7 +82,7 @@ impl Peer {
     }
 
     /// Returns `None` for another product than RabbitMQ.
-    pub(in crate::drivers::rabbitmq) fn version(&self) -> Option<Version> {
+    pub(super) fn version(&self) -> Option<Version> {
         let properties = self.greeting.get()?.server_properties.inner();
         let text = |name: &str| Some(properties.get(name)?.as_long_string()?.to_string());
         let version =

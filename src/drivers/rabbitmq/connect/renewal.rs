@@ -25,13 +25,13 @@ const LONGEST_LATE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The task that renews the token. It keeps the connection open until its last clone is dropped.
 #[derive(Clone)]
-pub(in crate::drivers::rabbitmq) struct Renewal {
+pub(super) struct Renewal {
     _task: Arc<AbortOnDropHandle<()>>,
 }
 
 impl Renewal {
     /// Returns `None` unless the connection has logged in with a token that expires.
-    pub(in crate::drivers::rabbitmq) fn start(
+    pub(super) fn start(
         connection: &Arc<lapin::Connection>,
         host: &Address,
         login: &Config,

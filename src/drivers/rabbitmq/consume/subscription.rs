@@ -177,10 +177,10 @@ impl Slot {
 /// since RabbitMQ 4.3, and before that, a copy replaces the message in time. But if the copy is refused, the message
 /// stays unsettled until the channel closes.
 #[derive(Default)]
-pub(super) struct LastDeliveries(BTreeMap<u64, (String, u32)>);
+struct LastDeliveries(BTreeMap<u64, (String, u32)>);
 
 impl LastDeliveries {
-    pub(super) fn insert(&mut self, tag: u64, message: &Message, acks: &Acks) {
+    fn insert(&mut self, tag: u64, message: &Message, acks: &Acks) {
         // Settled ones are removed here, so that an ack costs nothing more.
         if self.0.len() > 2 * acks.unsettled.len() {
             self.0.retain(|tag, _| acks.unsettled.contains_key(tag));
@@ -189,7 +189,7 @@ impl LastDeliveries {
     }
 
     /// Logs the unsettled ones, after their channel has closed.
-    pub(super) fn log_unsettled(&self, queue: &str, destination: &Destination, acks: &Acks) {
+    fn log_unsettled(&self, queue: &str, destination: &Destination, acks: &Acks) {
         let cause = Cause::new("delivery_limit").with_detail(
             "the message reached the queue's delivery limit when the source closed without settling it",
         );
@@ -621,7 +621,7 @@ impl Subscription {
         self.send_acks();
     }
 
-    pub(super) fn requeue(&mut self, tag: u64) {
+    fn requeue(&mut self, tag: u64) {
         self.nack(tag, true);
     }
 

@@ -204,7 +204,7 @@ impl Session<'_> {
     }
 
     /// Runs a command. The errors are those of [`declare`](Self::declare).
-    pub(in crate::drivers::rabbitmq) async fn run<T>(
+    pub(super) async fn run<T>(
         &mut self,
         via: Via,
         command: impl AsyncFnOnce(&Channel) -> lapin::Result<T>,

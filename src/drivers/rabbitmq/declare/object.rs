@@ -63,7 +63,7 @@ impl Object {
     }
 
     /// Adds this object and the fix to an error of its declaration.
-    pub(in crate::drivers::rabbitmq) fn explain(&self, error: Error) -> Error {
+    pub(super) fn explain(&self, error: Error) -> Error {
         let text = Chain(&error).to_string();
         if let Some(Difference { setting, current }) = Difference::in_refusal(&text) {
             return self.conflict(setting, current);

@@ -242,7 +242,7 @@ impl Client {
     ///
     /// It tries the [variants](QueueSpec::variants) of the queue in turn, from the safest on, until the broker accepts
     /// one.
-    pub(super) async fn declare_queue(
+    async fn declare_queue(
         &self,
         session: &mut Session<'_>,
         queue: &QueueSpec,
@@ -281,7 +281,7 @@ impl Client {
 
     /// Creates a dead-letter queue, or accepts an existing one with any settings. Returns false if the user may not create
     /// it, and it is not known to exist.
-    pub(super) async fn provide_dead_letter_queue(
+    async fn provide_dead_letter_queue(
         &self,
         session: &mut Session<'_>,
         operation: &'static str,

@@ -40,7 +40,7 @@ pub(in crate::drivers::rabbitmq) enum Kind {
 
 impl Profile {
     /// Returns the profile of a queue about which the broker has revealed nothing.
-    pub(in crate::drivers::rabbitmq) fn unknown(version: Option<Version>) -> Self {
+    pub(super) fn unknown(version: Option<Version>) -> Self {
         Self {
             kind: Kind::Unknown,
             counts_requeues: true,

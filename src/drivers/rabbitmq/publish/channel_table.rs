@@ -49,14 +49,14 @@ impl<T> Entry<T> {
 }
 
 /// The channel for a message.
-pub(in crate::drivers::rabbitmq) enum Found<T> {
+pub(super) enum Found<T> {
     Ready(Arc<T>),
     /// The lane has no channel, or earlier messages still wait for it.
     Pending(Slot<T>),
 }
 
 /// The place in which the messages of a lane expect their channel.
-pub(in crate::drivers::rabbitmq) struct Slot<T>(Arc<OnceCell<Arc<T>>>);
+pub(super) struct Slot<T>(Arc<OnceCell<Arc<T>>>);
 
 impl<T> Slot<T> {
     /// Returns the channel, which the first caller opens. The callers of one task resume in the order of their calls.
@@ -75,7 +75,7 @@ impl<T> Slot<T> {
 }
 
 impl<T> ChannelTable<T> {
-    pub(in crate::drivers::rabbitmq) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self(HashMap::new())
     }
 
@@ -94,7 +94,7 @@ impl<T> ChannelTable<T> {
         Found::Pending(Slot(cell))
     }
 
-    pub(in crate::drivers::rabbitmq) fn get(&self, lane: &Lane) -> Option<Arc<T>> {
+    pub(super) fn get(&self, lane: &Lane) -> Option<Arc<T>> {
         self.0.get(lane)?.cell.get().cloned()
     }
 
@@ -102,7 +102,7 @@ impl<T> ChannelTable<T> {
         self.0.keys().any(|lane| matches!(lane, Lane::Bulk(_)))
     }
 
-    pub(in crate::drivers::rabbitmq) fn retain(&mut self, mut keeps: impl FnMut(&Lane, &T) -> bool) {
+    pub(super) fn retain(&mut self, mut keeps: impl FnMut(&Lane, &T) -> bool) {
         self.0.retain(|lane, entry| entry.cell.get().is_none_or(|lane_channel| keeps(lane, lane_channel)));
     }
 

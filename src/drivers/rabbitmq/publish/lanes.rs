@@ -46,9 +46,9 @@ impl Lane {
 /// The lane and the window that one message uses.
 pub(super) struct Assignment {
     pub(super) lane: Lane,
-    pub(in crate::drivers::rabbitmq) window: Arc<Window>,
+    pub(super) window: Arc<Window>,
     /// The number of places that the message needs in the window.
-    pub(in crate::drivers::rabbitmq) weight: u32,
+    pub(super) weight: u32,
 }
 
 /// The windows of all targets.
@@ -62,7 +62,7 @@ pub(super) struct Lanes {
 impl Lanes {
     /// Assigns the next message, which has `size` bytes. Calls `has_bulk` to learn if the connection for bulk is open,
     /// with true if it would help.
-    pub(in crate::drivers::rabbitmq) fn assign(
+    pub(super) fn assign(
         &mut self,
         lane: Lane,
         size: usize,

@@ -66,21 +66,17 @@ struct Shared {
 }
 
 impl Pool {
-    pub(in crate::drivers::rabbitmq) fn new(connection: Arc<Connection>, bulk: Arc<Connection>) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, bulk: Arc<Connection>) -> Self {
         let shared = Arc::new(Shared { channels: Mutex::new(ChannelTable::new()), connection, bulk });
         Self { shared, full_since: tokio::sync::Mutex::default(), sweeper: Mutex::default() }
     }
 
-    pub(in crate::drivers::rabbitmq) fn channels(&self) -> MutexGuard<'_, ChannelTable<LaneChannel>> {
+    pub(super) fn channels(&self) -> MutexGuard<'_, ChannelTable<LaneChannel>> {
         self.shared.channels()
     }
 
     /// Returns a channel that no lane has, and on which nothing is unconfirmed. Cancel safe.
-    pub(in crate::drivers::rabbitmq) async fn channel(
-        &self,
-        connection: &Connection,
-        purpose: Purpose,
-    ) -> Result<Channel> {
+    pub(super) async fn channel(&self, connection: &Connection, purpose: Purpose) -> Result<Channel> {
         self.start_sweeper();
         // Large messages open their channels concurrently, as long as there is room.
         if purpose == Purpose::OneCall
@@ -133,7 +129,7 @@ impl Pool {
     }
 
     /// Stops the task.
-    pub(in crate::drivers::rabbitmq) async fn close(&self) {
+    pub(super) async fn close(&self) {
         let sweeper = self.sweeper.lock().take();
         if let Some(sweeper) = sweeper {
             sweeper.abort();

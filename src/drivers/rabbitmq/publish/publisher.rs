@@ -406,21 +406,17 @@ fn explain(error: &lapin::Error, key: &str, size: usize) -> Error {
 }
 
 /// A message that is ready to be sent.
-pub(super) struct Outgoing {
+struct Outgoing {
     /// The exchange and the routing key.
-    pub(in crate::drivers::rabbitmq) route: [ShortString; 2],
-    pub(super) mandatory: bool,
+    route: [ShortString; 2],
+    mandatory: bool,
     pub(in crate::drivers::rabbitmq) properties: BasicProperties,
-    pub(in crate::drivers::rabbitmq) message: Message,
+    message: Message,
 }
 
 impl Outgoing {
     /// Sends the message. Holds its channel and its place in the window until the broker has confirmed it.
-    pub(in crate::drivers::rabbitmq) async fn send(
-        self,
-        lane_channel: Arc<LaneChannel>,
-        _place: Arc<Place>,
-    ) -> lapin::Result<Confirmation> {
+    async fn send(self, lane_channel: Arc<LaneChannel>, _place: Arc<Place>) -> lapin::Result<Confirmation> {
         let Some(returns) = &lane_channel.returns else { return self.send_on(&lane_channel.channel).await };
         let (key, id, channel) =
             (self.route[1].clone(), self.properties.message_id().clone(), lane_channel.channel.clone());
@@ -437,13 +433,13 @@ impl Outgoing {
 }
 
 /// A message that was sent. Dropping it leaves a task that waits for the confirmation.
-pub(super) struct Sent<'a> {
-    pub(in crate::drivers::rabbitmq) confirmation: Option<BoxFuture<'static, lapin::Result<Confirmation>>>,
-    pub(super) given_up: &'a TaskTracker,
+struct Sent<'a> {
+    confirmation: Option<BoxFuture<'static, lapin::Result<Confirmation>>>,
+    given_up: &'a TaskTracker,
 }
 
 impl Sent<'_> {
-    pub(in crate::drivers::rabbitmq) async fn confirmed(&mut self) -> lapin::Result<Confirmation> {
+    async fn confirmed(&mut self) -> lapin::Result<Confirmation> {
         let Some(confirmation) = &mut self.confirmation else { return Ok(Confirmation::NotRequested) };
         let result = confirmation.await;
         self.confirmation = None;

@@ -20,7 +20,7 @@ use crate::message::DIRECT_REPLY_TO;
 
 /// The consumer of replies, and the calls that wait for them.
 pub(super) struct Replies {
-    pub(in crate::drivers::rabbitmq) calls: Arc<Calls>,
+    pub(super) calls: Arc<Calls>,
     task: AbortOnDropHandle<()>,
 }
 

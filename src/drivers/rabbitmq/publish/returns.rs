@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 type Outcome = lapin::Result<Confirmation>;
 
 /// A task that runs all publishes of one channel.
-pub(in crate::drivers::rabbitmq) struct Returns {
+pub(super) struct Returns {
     publishes: mpsc::Sender<Publish>,
     _task: AbortOnDropHandle<()>,
 }
@@ -32,7 +32,7 @@ struct Publish {
 }
 
 impl Returns {
-    pub(in crate::drivers::rabbitmq) fn new(capacity: usize) -> Self {
+    pub(super) fn new(capacity: usize) -> Self {
         let (publishes, mut incoming) = mpsc::channel(capacity);
         let (mut open, mut returned) = (Vec::new(), Vec::new());
         let run = poll_fn(move |context| {

@@ -114,7 +114,7 @@ pub(crate) fn published_priority(message: &Message) -> Option<u8> {
 }
 
 /// Returns the header with the priority of a message that is published with another one.
-pub(super) fn priority_header(message: &Message) -> Option<String> {
+fn priority_header(message: &Message) -> Option<String> {
     match (rank_of(message), message.priority()) {
         (Rank::Own, _) | (Rank::Plain, None) => None,
         (Rank::Last, None) => Some("none".to_owned()),
@@ -125,7 +125,7 @@ pub(super) fn priority_header(message: &Message) -> Option<String> {
 /// Removes the header from a received message, and gives the message its own priority back if that was in the header.
 ///
 /// A process of version 0.1.4 also leaves it there, when it relays or moves a message from another broker.
-pub(super) fn take_priority(properties: &mut Properties, headers: &mut Headers) {
+fn take_priority(properties: &mut Properties, headers: &mut Headers) {
     let Some(header) = headers.remove(Message::PRIORITY) else { return };
     let placement = &mut properties.for_copies.placement;
     placement.received = match properties.priority {

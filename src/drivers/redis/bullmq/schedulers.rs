@@ -62,10 +62,10 @@ pub(super) fn unsupported(operation: &'static str, queue: &Queue, scheduler: &st
 /// The next run of a scheduler.
 #[derive(Debug, PartialEq)]
 pub(super) struct Run {
-    pub(super) id: String,
+    id: String,
     /// The time in the id, without an [`offset`]. In milliseconds since the Unix epoch, like all times here.
-    pub(super) due: i64,
-    pub(super) options: Value,
+    due: i64,
+    options: Value,
 }
 
 /// Returns the run after the one that was due at `last` and has these options. `None` if that was the final one.

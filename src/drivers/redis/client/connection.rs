@@ -91,7 +91,7 @@ impl Link {
         }
     }
 
-    pub(super) async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
+    async fn send<T: FromRedisValue>(&self, request: Request<'_>) -> Result<T> {
         let sent_at = SystemClock.now();
         let reply = self
             .session
@@ -377,7 +377,7 @@ impl Connection {
         target
     }
 
-    pub(super) fn node_at(&self, host: Address) -> Node {
+    fn node_at(&self, host: Address) -> Node {
         self.servers.add(host.clone());
         let mut routes = self.routes();
         let known = routes.by_host.entry(host.to_string());
@@ -474,7 +474,7 @@ impl Turn<'_> {
     /// Waits until the publish may be sent on this link. The caller must then send it at once.
     ///
     /// The timeout of the publish bounds this wait. A shorter one would give up the order without an error.
-    pub(super) async fn wait(&self, link: &Arc<Link>) {
+    async fn wait(&self, link: &Arc<Link>) {
         let position = Some(Arc::as_ptr(link).addr());
         if let Some(mut previous) = self.previous.clone() {
             // An error means that the previous publish has ended.

@@ -50,13 +50,13 @@ pub(crate) struct Servers {
     /// The tokens of [`timeout_token`](Self::silence), by the addresses of their servers.
     timeout_tokens: Mutex<HashMap<String, CancellationToken>>,
     /// The index of the Sentinel to ask first.
-    pub(super) first_sentinel: AtomicUsize,
+    first_sentinel: AtomicUsize,
 }
 
 /// The login and the certificates for one attempt to connect.
-pub(super) struct Access {
-    pub(super) login: Credentials,
-    pub(super) encryption: Option<Encryption>,
+struct Access {
+    login: Credentials,
+    encryption: Option<Encryption>,
 }
 
 impl Servers {
@@ -115,7 +115,7 @@ impl Servers {
         timeout_tokens.entry(host.to_string()).or_default().clone()
     }
 
-    pub(super) async fn access(&self) -> Result<Access> {
+    async fn access(&self) -> Result<Access> {
         let Options { endpoint, trust, .. } = &self.options;
         let encryption = endpoint.tls.as_ref().map(|tls| Encryption::load(tls, *trust)).transpose()?;
         Ok(Access { login: endpoint.login().await?, encryption })
@@ -179,7 +179,7 @@ impl Servers {
     }
 
     /// Starts `attempt` with one Sentinel after the other, and returns the first success.
-    pub(super) async fn race_sentinels<T, F: Future<Output = Result<T>>>(
+    async fn race_sentinels<T, F: Future<Output = Result<T>>>(
         &self,
         attempt: impl Fn(Address) -> F,
     ) -> Result<T> {
@@ -244,7 +244,7 @@ impl Servers {
 
 impl Sentinel {
     /// Connects to a Sentinel, and asks for the primary.
-    pub(super) async fn query(&self, host: Address, access: &Access) -> Result<(Session, Address)> {
+    async fn query(&self, host: Address, access: &Access) -> Result<(Session, Address)> {
         let session = Session::open(host, access.encryption.as_ref()).await?;
         let is_refused = |error: &Error| error.kind() == ErrorKind::Unauthorized;
         let mut login = session.log_in(&self.login).await;

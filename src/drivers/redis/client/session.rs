@@ -199,10 +199,10 @@ async fn open_socket(host: &Address, encryption: Option<&Encryption>) -> Result<
 ///
 /// If a fetch timed out while its reply is arriving, its messages would stay hidden until their leases end.
 #[derive(Default)]
-pub(super) struct ReadProgress(Arc<Mutex<Option<Instant>>>);
+struct ReadProgress(Arc<Mutex<Option<Instant>>>);
 
 impl ReadProgress {
-    pub(super) fn observe(&self, socket: Socket) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
+    fn observe(&self, socket: Socket) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
         let last_read = Arc::clone(&self.0);
         InspectReader::new(socket, move |_: &[u8]| {
             *last_read.lock() = Some(SystemClock.now());
@@ -215,7 +215,7 @@ impl ReadProgress {
     }
 
     /// Waits for an overdue reply as long as data arrives. Replies come in order, so all data brings it closer.
-    pub(super) async fn while_receiving<F: Future + Unpin>(&self, mut reply: F) -> Option<F::Output> {
+    async fn while_receiving<F: Future + Unpin>(&self, mut reply: F) -> Option<F::Output> {
         let end = after(SystemClock.now(), MAX_EXTENSION);
         while self.is_receiving() && SystemClock.now() < end {
             if let Some(reply) = within(&SystemClock, MAX_GAP, &mut reply).await {
@@ -282,14 +282,14 @@ fn is_unknown_script(error: &Error) -> bool {
 /// The server runs the commands of a socket in order. So a digest can follow its text at once, and no command has to be
 /// repeated after later ones.
 #[derive(Default)]
-pub(super) struct SentScripts {
+struct SentScripts {
     sent: Mutex<HashSet<String>>,
     is_denied: AtomicBool,
 }
 
 impl SentScripts {
     /// Turns an `EVAL` into an `EVALSHA`. Returns `None` if the caller must send the text.
-    pub(super) fn shorten(&self, eval: &Cmd, digest: &str) -> Option<Cmd> {
+    fn shorten(&self, eval: &Cmd, digest: &str) -> Option<Cmd> {
         let is_new = {
             let mut sent = self.sent.lock();
             !sent.contains(digest) && sent.insert(digest.to_owned())
@@ -308,7 +308,7 @@ impl SentScripts {
     }
 
     /// Returns true if an `EVALSHA` has failed before its script started, so that the text can follow.
-    pub(super) fn needs_text(&self, error: &Error) -> bool {
+    fn needs_text(&self, error: &Error) -> bool {
         let is_denied = is_denied(error);
         self.is_denied.fetch_or(is_denied, Ordering::Relaxed);
         is_denied || is_unknown_script(error)
@@ -352,7 +352,7 @@ pub(super) struct Replicas {
 }
 
 impl Replicas {
-    pub(super) fn new(redis: MultiplexedConnection) -> Self {
+    fn new(redis: MultiplexedConnection) -> Self {
         let status = Mutex::new(ReplicaStatus::AbsentUntil(SystemClock.now()));
         Self { server: Arc::new(Primary { redis, status }), latest: Mutex::default() }
     }

@@ -280,7 +280,7 @@ impl Queue {
     }
 
     /// Adds the keys to a survey, whose oldest pending entry may only wait for its key.
-    pub(super) async fn survey_keys(&self, survey: Survey) -> Result<Survey> {
+    async fn survey_keys(&self, survey: Survey) -> Result<Survey> {
         let counted = self
             .run::<Option<KeyedCounts>>("stats", self.script(&scripts::KEYED_COUNT).arg(KeyCounts::BUSIEST))
             .await;
@@ -297,7 +297,7 @@ impl Queue {
     }
 
     /// Visits the admitted messages of a keyed queue.
-    pub(super) async fn scan_tickets(&self, visitor: &mut Visitor<'_>) -> Result<()> {
+    async fn scan_tickets(&self, visitor: &mut Visitor<'_>) -> Result<()> {
         let parts: &[_] = match visitor.part() {
             Part::Delayed => &["delayed"],
             Part::InFlight => &["in-flight"],
@@ -325,7 +325,7 @@ impl Queue {
         Ok(())
     }
 
-    pub(super) async fn change_tickets(&self, change: Change, keys: &[StorageKey]) -> Result<u64> {
+    async fn change_tickets(&self, change: Change, keys: &[StorageKey]) -> Result<u64> {
         let tickets = Vec::from_iter(keys.iter().filter_map(ticket_of));
         if tickets.is_empty() {
             return Ok(0);
@@ -335,6 +335,6 @@ impl Queue {
     }
 }
 
-pub(super) fn ticket_of(key: &StorageKey) -> Option<&[u8]> {
+fn ticket_of(key: &StorageKey) -> Option<&[u8]> {
     key.text()?.strip_prefix(TICKET)
 }

@@ -24,7 +24,7 @@ use crate::source::{Body, DeadLetter, json};
 pub(super) const GROUP_HEADER: &str = "windlass-group";
 
 /// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
-pub(super) const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
+const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
 
 /// The field of a copy that lists the names of the producer's fields, as a JSON array.
 const NAMES: &str = "windlass-fields";
@@ -147,12 +147,12 @@ fn find_body(message: Message, body_source: &Body) -> Message {
 /// Returns the body for [`Body::AllFields`].
 ///
 /// A value that is not UTF-8 becomes an array of numbers, because serde reads bytes from both that and a string.
-pub(super) fn as_object<'a>(fields: impl Iterator<Item = (String, &'a [u8])>) -> String {
+fn as_object<'a>(fields: impl Iterator<Item = (String, &'a [u8])>) -> String {
     let object: BTreeMap<_, _> = fields.map(|(name, value)| (name, as_json(value))).collect();
     Value::from_iter(object).to_string()
 }
 
-pub(super) fn as_json(bytes: &[u8]) -> Value {
+fn as_json(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| Value::from(bytes), Value::from)
 }
 
@@ -230,13 +230,13 @@ pub(super) fn unpack(mut part: &[u8]) -> Option<Vec<Entry>> {
 /// lose the order and the repetitions of fields. So such a copy lists the names in [`NAMES`], and stores a value that
 /// has lost its name under its index. `id 7 item lamp` becomes `id 1700-0 … item lamp windlass-field-0 7`.
 pub(super) struct ForeignFields {
-    pub(super) fields: Fields,
+    fields: Fields,
     /// True if these fields are the whole entry. Otherwise, they were added to one in the format of windlass.
-    pub(super) is_whole: bool,
+    is_whole: bool,
 }
 
 /// Returns true for the fields with which a copy records the producer's fields.
-pub(super) fn is_bookkeeping(name: &[u8]) -> bool {
+fn is_bookkeeping(name: &[u8]) -> bool {
     name == NAMES.as_bytes() || name == EXTRA_NAMES.as_bytes() || name.starts_with(DISPLACED.as_bytes())
 }
 
@@ -246,7 +246,7 @@ fn is_own_field(name: &[u8]) -> bool {
 
 impl ForeignFields {
     /// Finds the fields of the producer in an entry.
-    pub(super) fn find(entry: &Fields, has_own_format: bool) -> Option<Self> {
+    fn find(entry: &Fields, has_own_format: bool) -> Option<Self> {
         if has_own_format && entry.iter().all(|(name, _)| is_own_field(name)) {
             return None;
         }
@@ -303,7 +303,7 @@ impl ForeignFields {
     }
 
     /// Returns the fields to add to those of windlass.
-    pub(super) fn for_copy(&self) -> Fields {
+    fn for_copy(&self) -> Fields {
         let last: BTreeMap<_, _> = self.fields.iter().map(|(name, _)| name).zip(0..).collect();
         if !self.is_whole && last.len() == self.fields.len() {
             return self.fields.clone();
@@ -320,7 +320,7 @@ impl ForeignFields {
     }
 
     /// Returns the headers that none of these fields stands for.
-    pub(super) fn other_headers(&self, message: &Message) -> Headers {
+    fn other_headers(&self, message: &Message) -> Headers {
         let mut headers = message.headers().clone();
         self.fields.iter().for_each(|(name, _)| drop(headers.remove(&text(name))));
         headers

@@ -152,10 +152,10 @@ fn restore(queue: &Queue, message: &Message) -> Result<Option<Fields>> {
 }
 
 /// A key that serves one publish at a time.
-pub(super) struct Record {
-    pub(super) key: String,
+struct Record {
+    key: String,
     /// True if no server has this key yet.
-    pub(super) is_new: bool,
+    is_new: bool,
     /// The start of the [`Period`] to which the key belongs.
     period: Instant,
 }
@@ -164,7 +164,7 @@ pub(super) struct Record {
 ///
 /// The key of a confirmed publish is used again, so their number follows the publishes in flight, and not the
 /// throughput.
-pub(super) struct PublishRecords(Mutex<Period>);
+struct PublishRecords(Mutex<Period>);
 
 /// The keys that were first used since `start`. All are dropped after [`RECORD_REUSE`].
 struct Period {
@@ -182,7 +182,7 @@ impl PublishRecords {
         self.0.lock()
     }
 
-    pub(super) fn take(&self, stream: &Stream) -> Record {
+    fn take(&self, stream: &Stream) -> Record {
         let (mut period, now) = (self.period(), SystemClock.now());
         if now - period.start >= RECORD_REUSE {
             *period = Period { start: now, free: HashMap::new() };
@@ -194,7 +194,7 @@ impl PublishRecords {
     }
 
     /// Frees the key of a confirmed publish. After any other, a late command could still overwrite the key.
-    pub(super) fn free(&self, stream: &Stream, record: Record) {
+    fn free(&self, stream: &Stream, record: Record) {
         let mut period = self.period();
         if record.period == period.start {
             period.free.entry(stream.key.clone()).or_default().push(record.key);

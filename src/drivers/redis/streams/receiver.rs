@@ -47,7 +47,7 @@ const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
 const DIRECT_PAUSE: Duration = Duration::from_secs(60);
 
 /// The time between two fetches while listening fails.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The longest time for which a fetch waits on the server.
 const LONG_POLL: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ const TIMER_RESOLUTION: Duration = Duration::from_millis(100);
 const FRESHNESS: Duration = Duration::from_millis(2);
 
 /// The size from which an entry is cheaper to read without a script.
-pub(super) const DIRECT_MIN_SIZE: usize = 2_048;
+const DIRECT_MIN_SIZE: usize = 2_048;
 
 /// The most entries in one reply, as in `read.lua`. `XREADGROUP` has no limit in bytes, and the next ones may be larger.
 const DIRECT_MAX_COUNT: usize = 32;
@@ -75,7 +75,7 @@ type Fetched = (bool, bool, Vec<Bytes>, Vec<Bytes>, Option<ForecastReply>, Optio
 
 /// The limit, true if messages wait for their keys, the entries as MessagePack, the lease of each, the forecast if no
 /// ready message is left, and the results of the acks.
-pub(super) type KeyedFetched = (u32, bool, Bytes, Vec<Bytes>, Option<ForecastReply>, Vec<bool>);
+type KeyedFetched = (u32, bool, Bytes, Vec<Bytes>, Option<ForecastReply>, Vec<bool>);
 
 /// The fetching half of a source.
 ///
@@ -401,15 +401,14 @@ type Progress = (Bytes, usize, String);
 
 /// The reply of `forecast.lua`: `ids`, `scores`, `readers`, `due`, `lease_end` and `consumers` of a [`Forecast`]. The
 /// two times are in milliseconds from now.
-pub(super) type ForecastReply =
-    ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
+type ForecastReply = ([String; 3], [Option<String>; 2], Vec<Progress>, Option<u64>, Option<u64>, usize);
 
 /// The state of a queue at a fetch that has left no ready message. With it, the source waits with few commands until
 /// the next fetch may find something.
 ///
 /// While its group has messages in flight, a source also fetches when a lease may have expired, or once a second with
 /// more than 32 of them.
-pub(super) struct Forecast {
+struct Forecast {
     /// The last known entries of the stream, the retries and the signal.
     ids: [String; 3],
     /// The lowest scores of the delayed messages for all groups, and for this group.
@@ -440,17 +439,17 @@ impl Forecast {
     }
 
     /// Returns true if another fetch would most likely see the same.
-    pub(super) fn is_fresh(&self) -> bool {
+    fn is_fresh(&self) -> bool {
         SystemClock.now() < after(self.taken_at, FRESHNESS)
     }
 
     /// Returns the last entry of the stream that the group has received.
-    pub(super) fn last_delivered(&self) -> &str {
+    fn last_delivered(&self) -> &str {
         &self.ids[0]
     }
 
     /// Returns the time for which the next fetch can wait on the server, without being late for a delay or a lease.
-    pub(super) fn long_poll_time(&self, queue: &Queue) -> Option<Duration> {
+    fn long_poll_time(&self, queue: &Queue) -> Option<Duration> {
         let left = earliest(self.due, self.lease_end)
             .map_or(Duration::MAX, |end| end.saturating_duration_since(SystemClock.now()));
         // The engine counts a lease from the start of its fetch.
@@ -459,14 +458,14 @@ impl Forecast {
     }
 
     /// Holds up the later commands on the connection of `listener` until a fetch may find something, for at most `time`.
-    pub(super) async fn block(&self, queue: &Queue, listener: &Listener, time: Duration) {
+    async fn block(&self, queue: &Queue, listener: &Listener, time: Duration) {
         if let Err(error) = listener.read(&watched_keys(queue), &self.ids, time).await {
             tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot wait for entries");
         }
     }
 
     /// Waits until a fetch may find something, or has work to do. Cancel safe.
-    pub(super) async fn wait(&self, queue: &Queue, connections: &Connections) {
+    async fn wait(&self, queue: &Queue, connections: &Connections) {
         let has_pending = AtomicBool::new(true);
         let lease_ends = async {
             sleep_until(self.lease_end).await;
@@ -523,7 +522,7 @@ impl Forecast {
 }
 
 /// Ends the blocked reads of all sources of a queue. `CLIENT UNBLOCK` would end only one, but is an admin command.
-pub(super) async fn wake_sources(queue: &Queue) {
+async fn wake_sources(queue: &Queue) {
     if let Err(error) = queue.run::<()>("release", &queue.script(&scripts::WAKE)).await {
         tracing::debug!(target: LOG, queue = queue.name, error = %Escaped(Chain(&error)), "cannot end a long poll; waiting for its timeout");
     }
@@ -550,7 +549,7 @@ type GroupRead = Option<((Bytes, Vec<Entry>),)>;
 /// This continues a fetch of large entries with plain `XREADGROUP` commands. Lua copies and hashes each string that it
 /// sees, so a large body costs the server several times as much in a script. But a script also ensures that the queue
 /// is neither keyed nor claimed when it reads. Here, `WATCH` does that.
-pub(super) async fn read_without_script(
+async fn read_without_script(
     queue: &Queue,
     mut limits: Fetch,
     mut size: usize,
@@ -656,10 +655,10 @@ impl AckPiggyback {
 
 /// The number of restored entries, the first skipped entry, a deleted consumer whose entries cannot be found, and the
 /// error that has ended the search.
-pub(super) type Dropped = (u64, Option<String>, Option<String>, Option<String>);
+type Dropped = (u64, Option<String>, Option<String>, Option<String>);
 
 /// Logs the entries that an operator's `XGROUP` command has taken from the group. `dropped.lua` finds them.
-pub(super) fn report_dropped(queue: &Queue, (restored, skipped, deleted, problem): Dropped) {
+fn report_dropped(queue: &Queue, (restored, skipped, deleted, problem): Dropped) {
     let (group, name) = (&queue.group, &queue.name);
     if restored > 0 {
         report_restored(queue, restored);

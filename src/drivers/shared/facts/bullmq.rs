@@ -2,7 +2,7 @@
 
 use crate::error::{Error, ErrorKind, Result};
 
-pub(in crate::drivers) fn check_name(operation: &'static str, queue: &str) -> Result<()> {
+pub(super) fn check_name(operation: &'static str, queue: &str) -> Result<()> {
     if !queue.contains(':') {
         return Ok(());
     }

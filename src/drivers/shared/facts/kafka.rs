@@ -4,7 +4,7 @@ use crate::codec::queue::origin_of;
 use crate::error::{Error, ErrorKind, Result};
 
 /// Checks each topic of a name such as `orders,refunds`.
-pub(in crate::drivers) fn check_name(operation: &'static str, name: &str) -> Result<()> {
+pub(super) fn check_name(operation: &'static str, name: &str) -> Result<()> {
     // A pattern, and the group in a name such as `dead@billing`, can have any character.
     if name.contains(['^', '@']) {
         return Ok(());

@@ -31,7 +31,7 @@ pub(super) fn is_fifo(queue: &str) -> bool {
     native(queue).1 == FIFO
 }
 
-pub(in crate::drivers) fn check_name(operation: &'static str, queue: &str) -> Result<()> {
+pub(super) fn check_name(operation: &'static str, queue: &str) -> Result<()> {
     let (start, end) = native(queue);
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-_".contains(character);
     if start.len() + end.len() <= LONGEST_NAME && start.chars().all(is_allowed) {
@@ -44,7 +44,7 @@ pub(in crate::drivers) fn check_name(operation: &'static str, queue: &str) -> Re
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 
-pub(in crate::drivers) fn check_new_name(operation: &'static str, queue: &str) -> Result<()> {
+pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()> {
     let (start, end) = native(queue);
     let Some(origin) = start.strip_suffix(DEAD).filter(|_| origin_of(queue).is_none()) else {
         return check_name(operation, &dead_letter_queue(queue));

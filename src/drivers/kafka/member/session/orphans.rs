@@ -20,7 +20,7 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// The search of one member, which outlasts its consumers.
 #[derive(Default)]
-pub(in crate::drivers::kafka::member) struct Orphans {
+pub(super) struct Orphans {
     search_at: Option<Instant>,
     /// True if the last search found an orphan. A second search after [`GRACE`] must confirm it.
     has_found: bool,
@@ -31,11 +31,7 @@ pub(in crate::drivers::kafka::member) struct Orphans {
 
 impl Orphans {
     /// Returns true if the member must leave the group, and join it again. Blocks if a search is due.
-    pub(in crate::drivers::kafka::member) fn needs_rebalance(
-        &mut self,
-        group: &Group,
-        inspector: Inspector<'_>,
-    ) -> bool {
+    pub(super) fn needs_rebalance(&mut self, group: &Group, inspector: Inspector<'_>) -> bool {
         let interval = inspector.clients.cluster.options.refresh_interval();
         if SystemClock.now() < *self.search_at.get_or_insert(after(SystemClock.now(), interval.min(GRACE))) {
             return false;

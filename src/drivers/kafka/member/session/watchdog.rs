@@ -18,7 +18,7 @@ use crate::error::Escaped;
 
 /// Suspends the deliveries of all topics of a member while it has no session, until `ended`. The poll loop resumes
 /// them.
-pub(in crate::drivers::kafka::member) fn run(consumer: &Consumer, ended: &CancellationToken) {
+pub(super) fn run(consumer: &Consumer, ended: &CancellationToken) {
     let context = &**consumer.context();
     let shared = &context.inner.shared;
     while !ended.is_cancelled() {

@@ -288,11 +288,7 @@ fn consumer_arguments(priority: i32, own_timeout: Option<i64>) -> FieldTable {
 ///
 /// The number makes it sort after the tags of earlier consumers. When a channel ends, a quorum queue of RabbitMQ 3 returns
 /// the messages of its consumers in that order.
-pub(in crate::drivers::rabbitmq) fn consumer_tag(
-    own: Option<&str>,
-    handler: Option<&str>,
-    number: u32,
-) -> ShortString {
+fn consumer_tag(own: Option<&str>, handler: Option<&str>, number: u32) -> ShortString {
     let start = own.map_or_else(|| with_host(handler.unwrap_or("windlass")), str::to_owned);
     format!("{}-{number:010}", &start[..start.floor_char_boundary(LONGEST_START)]).into()
 }

@@ -51,7 +51,7 @@ const EXPIRY_MILLIS: i64 = 3_600_000;
 const HEAD_START: Duration = Duration::from_millis(200);
 
 /// The timeout for taking or leaving the marker. Messages wait meanwhile.
-pub(in crate::drivers::rabbitmq) const MARKER_TIMEOUT: Duration = Duration::from_secs(3);
+const MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 const OPERATION: &str = "check for a crash";
 
@@ -246,12 +246,12 @@ impl CrashState {
 ///
 /// Each source with such messages consumes the marker, and the last one deletes it. So only a crash or a lost
 /// connection leaves it without a consumer.
-pub(in crate::drivers::rabbitmq::consume) struct CrashMarker {
+struct CrashMarker {
     name: ShortString,
     channel: Channel,
     consumer: Consumer,
     /// True if the marker was there without a consumer.
-    pub(in crate::drivers::rabbitmq::consume) was_abandoned: bool,
+    was_abandoned: bool,
 }
 
 impl CrashMarker {
@@ -259,7 +259,7 @@ impl CrashMarker {
         format!("{queue}{CRASH_MARKER}")
     }
 
-    pub(in crate::drivers::rabbitmq) async fn take(client: &Client, queue: &str) -> Result<Self> {
+    async fn take(client: &Client, queue: &str) -> Result<Self> {
         let name = short("the queue name", &Self::name(queue))?;
         with_timeout(async {
             let was_abandoned = is_abandoned(client, name.as_str()).await?;
@@ -273,7 +273,7 @@ impl CrashMarker {
         .await
     }
 
-    pub(in crate::drivers::rabbitmq) async fn leave(self) {
+    async fn leave(self) {
         let Self { name, channel, consumer, .. } = &self;
         let left = with_timeout(async {
             channel.call(OPERATION, channel.basic_cancel(consumer.tag(), Default::default())).await?;

@@ -92,7 +92,7 @@ fn unknown_destination(operation: &'static str) -> Error {
     Error::new(ErrorKind::Invalid, operation).with_message(text)
 }
 
-pub(super) fn is_out_of_reach(error: &Error) -> bool {
+fn is_out_of_reach(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unroutable) || lacks_permission(error)
 }
 
@@ -195,7 +195,7 @@ impl RabbitDriver {
     ///
     /// The broker confirms no rejection, and drops a message that it cannot route. So the first one must be seen to
     /// arrive.
-    pub(super) async fn reject_letter(
+    async fn reject_letter(
         &self,
         plan: &DeadLetterPlan,
         token: &Token,

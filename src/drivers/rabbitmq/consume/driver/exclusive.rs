@@ -50,13 +50,13 @@ impl Topic {
     }
 
     /// Returns the keys that [`prepare`](Self::prepare) has found.
-    pub(in crate::drivers::rabbitmq) fn keys(&self) -> Vec<&'static str> {
+    fn keys(&self) -> Vec<&'static str> {
         self.keys.lock().clone()
     }
 
     /// Makes sure that the exchange exists, and chooses the binding keys for its type. Runs before each new channel,
     /// because the exchange may have been replaced.
-    pub(in crate::drivers::rabbitmq) async fn prepare(&self, client: &Client) -> Result<()> {
+    pub(super) async fn prepare(&self, client: &Client) -> Result<()> {
         client.restorer().prepare_exchange(&self.name).await?;
         let keys = match self.find_type(client).await? {
             Some(kind) => vec![key_for_all_messages(&self.name, &kind)?],

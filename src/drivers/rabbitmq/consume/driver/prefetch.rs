@@ -197,7 +197,7 @@ impl RabbitDriver {
     }
 
     /// If it `is_needed`, withholds acks until no message is in transit. They resume when the consumer has ended.
-    pub(super) async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
+    async fn use_up_credit(&self, is_needed: impl Fn(&Subscription) -> bool) {
         let end = after(SystemClock.now(), QUIET * 8);
         while let Some(credit @ 1..) = self.withhold_acks_if(&is_needed)
             && SystemClock.now() < end
@@ -243,7 +243,7 @@ impl RabbitDriver {
     ///
     /// A quorum queue redelivers in the order of the requeues. So an ordered source that holds only some of the
     /// messages which an earlier one has requeued first takes the rest, or else warns.
-    pub(super) async fn stop_deliveries(&self, limits: Prefetch) -> Result<()> {
+    async fn stop_deliveries(&self, limits: Prefetch) -> Result<()> {
         let was_consuming = self.lock().open().is_some_and(|open| open.planner.is_consuming());
         self.use_up_credit(|open| limits.ordered && !open.acks.unsettled.is_empty()).await;
         self.unsubscribe().await?;
