@@ -103,8 +103,9 @@ fn each_folder_imports_only_from_those_above_it() {
     for (file, line) in lines_of_code().into_iter().filter(|(file, _)| !file.starts_with("bin/")) {
         // A macro expands in other modules and crates, so it needs the public paths.
         for import in line.replace("$crate::", "").split("crate::").skip(1) {
-            let is_visibility = line.contains(&format!("(in crate::{import}"));
-            assert!(is_visibility || may_import(&file, import), "src/{file} must not import this: {line}");
+            // An exported macro has no other path than the top of the crate.
+            let is_import = !line.contains(&format!("(in crate::{import}")) && !import.starts_with("__");
+            assert!(!is_import || may_import(&file, import), "src/{file} must not import this: {line}");
         }
     }
 }
@@ -170,22 +171,34 @@ fn no_module_allows_dead_code() {
     }
 }
 
-/// Returns the names that a file imports from its parent module, outside of its tests.
-fn siblings(file: &Path) -> Vec<String> {
+/// Returns the files beside this one that it imports, outside of its tests.
+fn imported_siblings(file: &Path) -> Vec<PathBuf> {
     let text = fs::read_to_string(file).unwrap();
-    let paths = text.lines().filter_map(|line| line.strip_prefix("use super::"));
-    paths.map(|path| path.split([':', ';']).next().unwrap().to_owned()).collect()
+    let imports = text.lines().filter_map(|line| line.strip_prefix("use super::"));
+    let names = imports.flat_map(|import| match import.strip_prefix('{') {
+        Some(list) => Vec::from_iter(list.split(", ").map(first_name)),
+        None => vec![first_name(import)],
+    });
+    // Some file systems would find the file `driver.rs` for the type `Driver`.
+    let modules = names.filter(|name| !name.contains(char::is_uppercase));
+    modules.map(|name| file.with_file_name(format!("{name}.rs"))).filter(|file| file.exists()).collect()
 }
 
 #[test]
-fn the_parts_of_the_consumer_and_of_the_engine_import_in_no_circle() {
-    fn visit(file: &Path, path: &[&Path]) {
-        assert!(file.exists(), "{:?} imports from its parent", path.last());
+fn the_files_of_a_folder_import_in_no_circle() {
+    fn visit(file: &Path, path: &[&Path], cleared: &mut BTreeSet<PathBuf>) {
         assert!(!path.contains(&file), "a circle: {path:?}");
-        for sibling in siblings(file) {
-            visit(&file.with_file_name(sibling + ".rs"), &[path, &[file]].concat());
+        // The connection of each SQL driver wakes the sources that wait, and these need the driver's statements.
+        if file.ends_with("waiters.rs") || cleared.contains(file) {
+            return;
         }
+        for sibling in imported_siblings(file) {
+            visit(&sibling, &[path, &[file]].concat(), cleared);
+        }
+        cleared.insert(file.to_owned());
     }
-    let parts = ["consumer", "engine"].into_iter().flat_map(|folder| files(&src().join(folder)));
-    parts.filter(|file| !file.ends_with("tests.rs")).for_each(|file| visit(&file, &[]));
+    let mut cleared = BTreeSet::new();
+    for file in files(&src()).iter().filter(|file| file.extension().is_some_and(|end| end == "rs")) {
+        visit(file, &[], &mut cleared);
+    }
 }
