@@ -187,7 +187,7 @@ async fn no_dead_letter_goes_to_a_queue_that_has_begun_to_delete_them() {
     plain.edit_stream("orders~dlq", json!({ "max_msgs": 10, "discard": "old" })).await;
     broker.publish("orders", "lamp").await.unwrap();
     let held = receive(&source).await;
-    until("a look finds it", async || logs.text().contains("dead-lettering will fail")).await;
+    until("a check finds it", async || logs.text().contains("dead-lettering will fail")).await;
     assert_error(
         source.nack(held.receipt, Nack::dead_letter("test")).await,
         ErrorKind::Unsupported,

@@ -55,7 +55,7 @@ async fn a_consumer_reports_messages_that_another_transaction_has_locked() {
     let consumer =
         QueueConsumer::with_codec(broker.source("orders").await.unwrap(), Raw, handle).start().unwrap();
     until("it fetches in vain", async || calls(&owner, FETCHES).await > 5).await;
-    // Otherwise, the next look is a minute away.
+    // Otherwise, the next check is a minute away.
     end_sessions(&owner, "application_name", "windlass").await;
 
     until("it warns", async || logs.count("another transaction has locked") == 2).await;

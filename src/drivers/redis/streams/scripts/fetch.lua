@@ -12,4 +12,4 @@ if #new + #returned > 0 then
 end
 -- The next fetch can be minutes away.
 if not sweeps then tidy() end
-return { is_exclusive, false, {}, {}, outlook(second), dropped }
+return { is_exclusive, false, {}, {}, forecast(second), dropped }

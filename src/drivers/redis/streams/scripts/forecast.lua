@@ -1,4 +1,4 @@
--- Defines `outlook`, which describes the queue after an empty fetch, so that its source can wait. `Forecast` in
+-- Defines `forecast`, which describes the queue after an empty fetch, so that its source can wait. `Forecast` in
 -- `receiver.rs` has the fields.
 local function sooner(a, b) return a and b and math.min(a, b) or a or b end
 
@@ -16,7 +16,7 @@ local function lease_left(key, state)
   return left and math.min(left, 3600000)
 end
 
-local function outlook(has_retries)
+local function forecast(has_retries)
   local retried = has_retries and groups_of(retries)[group]
   local due, scores, readers = lease_left(retries, retried), {}, {}
   for index, key in ipairs({ delayed, own_delayed }) do

@@ -55,7 +55,7 @@ end
 
 -- Behind busy keys, the forecast saves the empty fetch that would follow each message.
 local has_waiting = exists(line)
-local idle = (#entries == 0 or has_waiting and not (has_ready or has_unread)) and outlook(lanes()[2])
+local idle = (#entries == 0 or has_waiting and not (has_ready or has_unread)) and forecast(lanes()[2])
 if idle then
   -- A signal can get lost, so a source checks again each second while another one can free a key.
   local due = sooner(wait_for(timers), exists(leases) and math.min(wait_for(leases), 1000))
