@@ -66,6 +66,7 @@ pub(super) async fn scan(
     let from = ReadFrom { queue, has_dead_letters };
     // Also asks an empty queue, which may refuse to be browsed.
     let mut extent = ScanRange::new(total.max(1));
+    // This scan's own copies: how many are still in the queue, and the ones it has read that a requeue would drop.
     let (mut unread_copies, mut over_limit_copies) = (0_usize, Vec::new());
     let mut outcome = Ok(());
     while let wanted @ 1.. = visitor.wanted().min(extent.left()).min(largest_page) {

@@ -1,13 +1,25 @@
 //! Declares exchanges, queues and bindings again after a lost connection. A driver adds only its [`Protocol`].
 //!
-//! A topology and a claim are always repeated. The calls of `create_queue` and `bind` are repeated only if the queue of
-//! an open source is missing, or their exchange is restored. They would otherwise undo the changes of an operator.
+//! The *restorer* of a `Broker` knows three kinds of declaration: a *topology* from `declare`, the exclusive queue of a
+//! *claim*, and the *calls* of `create_queue` and `bind`. A topology and a claim are always repeated. The calls are
+//! repeated only if the queue of an open source is missing, or their exchange is restored. They would otherwise undo the
+//! changes of an operator.
 //!
 //! Callers [catch up](Restorer::catch_up_on_queue) before they use a new channel or link, and wait only for the objects that
-//! are connected to their own. A [task](Restorer::run) restores the rest, and tries again what the broker has refused.
+//! are connected to their own: their *scope*. A [task](Restorer::run) restores the rest, and tries again what the broker
+//! has refused.
 //!
-//! The [`Record`] has what the program has declared. A lost connection copies that into the [`Backlog`], where an
-//! object is *due* until it has been tried once. The backlog is sent in [batches](Batch).
+//! The [`Record`] has what the program has declared. A lost connection, or *loss*, copies that into the [`Backlog`],
+//! where an object is *due* until it has been tried once. The backlog is sent in [batches](Batch).
+//!
+//! ```text
+//! recorded ── loss ──▶ due ── accepted ──▶ out of the backlog
+//!                       │                    ▲
+//!                       └─ refused ─▶ failed ┘ the task retries it, and no caller waits for that
+//! ```
+//!
+//! A further connection can be lost during any `await`. So code that acts on a reply compares `State::losses` with its
+//! value from before the request.
 
 mod backlog;
 #[cfg(feature = "amqp10")]
@@ -94,13 +106,15 @@ impl Restorer {
         work(&mut self.state().record)
     }
 
-    /// Forgets a queue that is about to be deleted.
+    /// Forgets a queue that is about to be deleted. Waits for the declarations in flight, which could otherwise bring it
+    /// back.
     pub(crate) async fn forget_queue(&self, queue: &str) {
         self.state().forget_queue(queue);
         drop(self.in_flight.write().await);
     }
 
-    /// Forgets a binding that is about to be removed.
+    /// Forgets a binding that is about to be removed. Waits for the declarations in flight, which could otherwise bring
+    /// it back.
     pub(crate) async fn forget_binding(&self, binding: &BindingSpec) {
         self.state().forget_binding(binding);
         drop(self.in_flight.write().await);
@@ -241,6 +255,7 @@ impl Restorer {
             state.awaited.retain(|scope| scope.strong_count() > 0);
             state.awaited.push(Arc::downgrade(&scope));
         }
+        // Either another caller sends our objects while we wait, or we get the lock, and send for all who wait.
         let _guard = tokio::select! {
             biased;
             () = self.until_clear(&scope) => return Ok(()),
@@ -254,6 +269,7 @@ impl Restorer {
         Ok(())
     }
 
+    /// Waits until the batches of other callers have left nothing that holds up this scope.
     async fn until_clear(&self, scope: &Scope) {
         loop {
             let progress = self.has_progressed.notified();
@@ -288,6 +304,7 @@ impl Restorer {
         }
     }
 
+    /// Makes one attempt at all that is left: the due objects, the failed ones, and the unverified queues.
     async fn restore_all(&self) -> Result<()> {
         self.protocol.reconnect().await?;
         self.catch_up().await?;
@@ -300,6 +317,7 @@ impl Restorer {
         result
     }
 
+    /// Declares each failed object once more. Skips a binding while its exchange is known to be missing.
     async fn retry_failed(&self) -> Result<()> {
         let failed = self.state().backlog.failed().to_vec();
         let mut requests = self.protocol.requests();
@@ -347,6 +365,7 @@ impl Restorer {
         self.prepare_exchanges(requests, &mut objects).await;
         let lost = self.find_lost_queues(requests, via, &mut objects).await;
         let is_lost = |object: &Object| matches!(object, Object::Queue(queue) if lost.contains(&queue.name));
+        // A lost queue is created alone, under its lock, so the batch ends before it. Objects without a reply stay due.
         let mut replies = match objects.iter().position(is_lost) {
             Some(0) => requests.create(via, &objects[0]).await?,
             first_lost => requests.restore(via, &objects[..first_lost.unwrap_or(objects.len())]).await?,
@@ -423,6 +442,7 @@ impl Restorer {
         via: Via,
         objects: &mut Vec<Object>,
     ) -> Vec<String> {
+        // An exclusive, transient or expiring queue can vanish by design, which is no loss of data.
         let (places, names): (Vec<usize>, Vec<String>) = self.with_record(|record| {
             let lasting = objects.iter().enumerate().filter_map(|(place, object)| match object {
                 Object::Queue(queue) if !record.can_vanish(&queue.name) => Some((place, queue.name.clone())),
@@ -524,6 +544,7 @@ struct State {
 }
 
 impl State {
+    /// Makes the topologies and claims due, and the queues of sources unverified, if the dialer's count has changed.
     fn note_losses(&mut self, losses: u64) {
         if losses == self.losses {
             return;
@@ -590,6 +611,7 @@ impl State {
         routes.find(|failure| upstream.contains(&failure.object.node())).map(|failure| &failure.error)
     }
 
+    /// Returns the consuming connection for an exclusive queue and its bindings, because only the owner may declare those.
     fn connection_for(&self, object: &Object) -> Via {
         let is_exclusive = match object {
             Object::Queue(queue) => queue.exclusive,

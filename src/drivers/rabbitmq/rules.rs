@@ -36,6 +36,7 @@ use crate::message::{HeaderValue, Headers, Message};
 #[derive(Clone, Copy)]
 pub(crate) struct ReadFrom<'a> {
     pub(crate) queue: &'a str,
+    /// True if the queue is itself a dead-letter queue.
     pub(crate) has_dead_letters: bool,
 }
 

@@ -33,7 +33,8 @@ const HISTORY_SECONDS: u64 = 200;
 /// The history costs the broker about five times as much as the list, so a larger virtual host does without it.
 const MAX_QUEUES_WITH_HISTORY: usize = 2_000;
 
-/// The counters of deliveries that have ended. A redelivery follows a requeue.
+/// The counters of deliveries that have ended. A redelivery follows a requeue. It must stay last, because `[..3]` stands
+/// for the messages that have left the queue.
 const SETTLEMENTS: [&str; 4] = ["ack", "deliver_no_ack", "get_no_ack", "redeliver"];
 
 /// The number of steps in a minute.

@@ -58,6 +58,7 @@ impl<'a> VirtualHost<'a> {
     pub(super) fn parking_queue(&self, origin: &str) -> Option<String> {
         let [target] = Vec::from_iter(self.targets(origin)).try_into().ok()?;
         let has_ttl = !self.setting(origin, "message-ttl").is_null();
+        // Nobody consumes a delay queue. Its messages leave by a TTL, or into a queue that is consumed.
         let is_delay_queue = !self.is_consumed(origin) && (has_ttl || self.is_consumed(&target));
         (!is_delay_queue && !self.leads_back(origin)).then_some(target)
     }

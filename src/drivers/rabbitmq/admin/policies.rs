@@ -170,6 +170,7 @@ impl<'a> Policies<'a> {
                 let mut listed = policies.iter().map(|policy| policy.json);
                 listed.any(|policy| policy["name"] == name && policy["definition"][limit.key()] == value)
             };
+            // With both kinds of policy, only their own definitions show which one has set the limit.
             let (policy, is_operator) = match (applied.regular, applied.operator) {
                 (Some(name), None) => (name, false),
                 (None, Some(name)) => (name, true),

@@ -36,6 +36,7 @@ impl Binder<'_, '_> {
         ]);
         let response = self.send(Request { method: "POST", address: "/bindings".into(), body }).await?;
         let Err(refused) = response.body(self.node.operation) else { return Ok(true) };
+        // If the queue is what is missing, this returns the error for that.
         self.node.describe(self.queue).await?;
         // All refusals have the same status.
         if refused.message().is_some_and(|text| text.starts_with("no exchange")) {

@@ -1,4 +1,7 @@
-//! Sends the requests of the restorer to the management node.
+//! Does the I/O of the restorer over AMQP 1.0, with requests to the management node.
+//!
+//! The *restorer* repeats the program's declarations after a lost connection. `restore/protocol.rs` has the contract that
+//! this file implements.
 
 use std::sync::Arc;
 

@@ -2,6 +2,16 @@
 //!
 //! It first walks the encoding itself. The high four bits of a type code give the width of the value, and `00 53 xx`
 //! starts a section. See part 1 (types) and part 3 (messaging) of the AMQP 1.0 specification.
+//!
+//! | code | meaning |
+//! |---|---|
+//! | `00` | a descriptor, followed by the value that it describes |
+//! | `4x` | a value without further bytes; `40` is null |
+//! | `5x` to `9x` | a value of 1, 2, 4, 8 or 16 bytes |
+//! | `ax`, `bx` | bytes or text, after a size of 1 or 4 bytes |
+//! | `c0`, `d0`, `c1`, `d1` | a list or a map, after a size and a count of 1 (`c`) or 4 (`d`) bytes each |
+//! | `e0`, `f0` | an array, likewise, with one type code for all elements |
+//! | `00 53 70`, `71`, `72` | the sections with the header, the delivery annotations and the message annotations |
 
 use std::borrow::Cow;
 use std::panic::{AssertUnwindSafe, catch_unwind};

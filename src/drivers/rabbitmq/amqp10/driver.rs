@@ -3,6 +3,10 @@
 //! A quorum queue delays a retry itself, and usually moves a dead letter: the outcome `Modified` tells it to, and
 //! carries the changed headers as annotations. Otherwise, as for an exclusive queue, a copy is published, and the
 //! original is accepted only after its confirmation.
+//!
+//! `link.rs` has the credit and the deliveries, and `subscription.rs` opens the link. `Usage::Own` means the exclusive
+//! queue of `claim` or `subscribe`. The *restorer* (`restore.rs`) declares queues and bindings again after a lost
+//! connection.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -478,6 +482,7 @@ impl Driver for Amqp10Driver {
         *self.subscription.limits.lock() = limits;
         let receiver = if count == 0 { self.receiver.current() } else { Some(self.connect().await?) };
         let Some(Receiver { slot, .. }) = receiver.as_deref() else { return Ok(()) };
+        // `Some` if the broker has sent, or may send, more than is wanted. It has the number of arrived messages to keep.
         let surplus = match further {
             Some(further) => slot.with(|link| link.probe(further))?,
             None => slot.with(|link| link.set_window(count, limits))?,
@@ -501,6 +506,7 @@ impl Driver for Amqp10Driver {
         let _guard = self.changing.lock().await;
         let receiver = self.receiver.current();
         let Some(receiver @ Receiver { slot, description, .. }) = receiver.as_deref() else { return Ok(()) };
+        // A link with credit is still consuming, and keeps its messages.
         if slot.lock().as_ref().is_none_or(|link| link.credit > 0) {
             return Ok(());
         }
@@ -541,6 +547,8 @@ impl Driver for Amqp10Driver {
 /// Returns the outcome that delivers the message again after a delay, with its new attempt.
 fn retry_outcome(token: &Token, queue: &str, message: &Message, delay: Duration) -> Modified {
     let returned = i64::from(token.returned.unwrap_or(0));
+    // The message stays in its queue, where the broker's count goes on. `-returned` offsets it, so that the next attempt
+    // starts without crashes.
     let (name, owner) = owner_header(message.attempt().into(), -returned, queue);
     let counts = [(ATTEMPT, message.attempt().into()), (UNSETTLED, (-returned).into()), (name, owner.into())];
     let mut annotations = annotations(message, counts);

@@ -3,6 +3,10 @@
 //! No task owns the socket. Whoever holds the slot's mutex reads the frames that have arrived, and the `queue_` methods
 //! only buffer frames until the next flush. Handle 0 is the link from the queue. Other handles are for management
 //! requests.
+//!
+//! The *credit* is the number of further messages that the broker may send. A *window* is the number of unsettled
+//! messages that the source wants, from which the credit follows. An *echo* is a flow frame that asks the broker for a
+//! reply.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -99,6 +103,10 @@ pub(super) fn is_over_limit(letter: &Message, token: &Token) -> bool {
 }
 
 /// A link from a queue, on its own connection.
+///
+/// A delivery moves from `partial` to `arrived`, to `fetched`, and after an ack to `acked`, until the next flush. Any other
+/// outcome is queued at once. An over-limit letter skips `arrived`: it is in `over_limit` and `fetched` until its copy
+/// has been tried. At its `consumer_timeout`, the broker can take a delivery out of `arrived` or `fetched`.
 pub(super) struct Link {
     /// Each [`Token`] has a weak reference to this, which ties it to this link.
     alive: Arc<()>,
@@ -119,9 +127,11 @@ pub(super) struct Link {
     acked: Vec<u32>,
     /// The first frames of a message that is not complete.
     partial: Option<(u32, Vec<u8>)>,
+    /// AMQP's `delivery-count`: the broker's initial value plus the messages received. Each flow frame counts its credit
+    /// from it.
     delivery_count: u32,
     pub(super) credit: u32,
-    /// The broker has confirmed the credit.
+    /// False from a lowered credit or an echo until the broker's reply. Until then, more messages than `credit` can arrive.
     pub(super) confirmed: bool,
     /// The time of the oldest heartbeat since which the queue has sent nothing.
     asked_at: Option<Instant>,
@@ -131,7 +141,8 @@ pub(super) struct Link {
     pub(super) has_timed_out: bool,
     /// True if the last message that arrived was requeued before, and is not suspected of a crash.
     is_among_requeued: bool,
-    /// The link closes as soon as its messages are settled.
+    /// True if the link closes as soon as its messages are settled, so that the next single active consumer takes over.
+    /// It is unrelated to the outcome `Released`, which requeues a message.
     released: bool,
     /// The task that waits for messages.
     waker: Waker,
@@ -234,6 +245,8 @@ impl Link {
         let wanted = count.saturating_sub(self.fetched.len()).min(MAX_AHEAD);
         let coming = self.arrived.len() + self.credit as usize;
         let is_slow = after(self.fetched_at, SURPLUS_TIMEOUT) <= SystemClock.now();
+        // Lowering the credit costs a round trip and requeues. So it waits until the source is slow, or wants less than a
+        // quarter of what it has and expects.
         let falls = wanted < coming && (is_slow || count * 4 < self.fetched.len() + coming);
         if self.arrived.has_overflow() {
             // Further messages would overtake the ones that must return.

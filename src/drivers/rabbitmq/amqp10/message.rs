@@ -122,6 +122,7 @@ pub(super) fn read(received: Amqp<Body<Value>>, from: ReadFrom<'_>) -> (Message,
     let (header, mut headers) = (header.unwrap_or_default(), Headers::new());
     let mut kept = Sections { body: Sections::kind_of(&body), footer, ..Sections::default() };
     let mut own = amqp::Properties {
+        // The decoder also returns 4 for a message without a priority. An explicit 4 arrives in the annotation `PRIORITY`.
         priority: Some(header.priority.0).filter(|priority| *priority != 4),
         for_copies: ForCopies { expiration: header.ttl.map(|ttl| ttl.to_string()), ..ForCopies::default() },
         ..amqp::Properties::default()
@@ -402,7 +403,9 @@ fn write_header(priority: Option<u8>, ttl: Option<u32>) -> Vec<u8> {
     const NULL: u8 = 0x40;
     let priority = priority.map_or(vec![NULL], |priority| vec![0x50, priority]);
     let ttl = ttl.map_or(vec![NULL], |ttl| [&[0x70][..], &ttl.to_be_bytes()].concat());
+    // 0x50 starts an unsigned byte, and 0x70 an unsigned int. The size also covers the count and the field `durable`.
     let size = (2 + priority.len() + ttl.len()) as u8;
+    // The descriptor of the header section, a list (0xc0) with its size and 3 fields, and true (0x41) for `durable`.
     [&[0x00, 0x53, 0x70, 0xc0, size, 3, 0x41][..], &priority, &ttl].concat()
 }
 

@@ -336,6 +336,8 @@ impl Transfers {
         let Err(error) = self.exchange_frames().await;
         self.waiting.close();
         report_end(&self.watch, &error);
+        // The broker does not say which message was forbidden, so that is known only if one was unconfirmed. Otherwise, the
+        // outcome of each is unknown. An unsent message can be tried again, unless it has the forbidden address.
         let is_known = is_forbidden(&error) && self.unconfirmed.len() == 1;
         let forbidden = self.unconfirmed.front().filter(|_| is_known).map(|(_, sent)| sent.address.clone());
         for (_, sent) in self.unconfirmed {

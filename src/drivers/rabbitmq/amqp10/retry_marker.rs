@@ -1,4 +1,10 @@
 //! Reads, replaces and deletes the [retry marker](crate::drivers::rabbitmq::rules::retry_marker) of a queue.
+//!
+//! The marker is a small classic queue with one message, which records the retries that wait inside a process, for the next
+//! process. It has several messages after a crash or concurrent writes, and the next edit merges them.
+//!
+//! AMQP cannot peek, so each call takes the messages on its own connection. Those that it does not ack return to the
+//! queue when its link ends, also after an error or a cancellation.
 
 use std::future::poll_fn;
 
@@ -16,6 +22,8 @@ use crate::message::Message;
 
 const STORE: &str = "store retries";
 
+/// Returns the bodies of the marker's messages, and leaves them in the queue. Misses any that another process holds just
+/// now.
 pub(super) async fn read(server: &Server, marker: &str) -> Result<Vec<Bytes>> {
     let Some(Taken { link, texts, .. }) = take("read retries", server, marker).await? else {
         return Ok(Vec::new());
@@ -24,6 +32,10 @@ pub(super) async fn read(server: &Server, marker: &str) -> Result<Vec<Bytes>> {
     Ok(texts)
 }
 
+/// Replaces the marker's messages with the result of `edit`, or deletes the marker if that is `None`.
+///
+/// Keep the order: take the old messages, publish the new one and wait for its confirmation, and only then ack the old
+/// ones. A crash in between leaves both, which the next edit merges. With the ack first, it would lose the record.
 pub(super) async fn edit(
     server: &Server,
     publisher: &Publisher,
@@ -40,8 +52,9 @@ pub(super) async fn edit(
     }
     let Some(Taken { mut link, tokens, .. }) = taken else { return Ok(()) };
     tokens.iter().try_for_each(|token| link.ack(token))?;
+    // `ack` only buffers. Closing sends the acks, and waits until the broker has processed them.
     let session = link.close().await?;
-    // If the queue was empty, another process holds its message.
+    // If the queue was empty, another process holds its message, and needs the queue to publish the successor.
     if edited.is_none() && !tokens.is_empty() {
         Management::on(server, STORE, session)?.delete(marker).await?;
     }
@@ -64,7 +77,7 @@ struct Taken {
     tokens: Vec<Token>,
 }
 
-/// Returns `None` if there is no marker.
+/// Takes up to `MAX_MESSAGES` messages, without waiting for further ones. Returns `None` if there is no marker.
 async fn take(operation: &'static str, server: &Server, marker: &str) -> Result<Option<Taken>> {
     let (session, _) = server.open().await?;
     let mut link = match with_timeout(operation, Link::attach(session, marker, LinkOptions::default())).await
@@ -72,6 +85,7 @@ async fn take(operation: &'static str, server: &Server, marker: &str) -> Result<
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         attached => attached?,
     };
+    // Grants credit, and then withdraws it. Each round waits for the broker's echo, and reads the messages that precede it.
     // The link must end without credit, or it would get the message that a writer publishes next.
     for credit in [MAX_MESSAGES, 0] {
         link.queue_credit(credit)?;

@@ -1,6 +1,9 @@
 //! Opens the link of a source, at first and after each lost connection, and runs its background task.
 //!
 //! A [`Subscription`] lasts as long as the source, and a [`Receiver`] as long as one connection.
+//!
+//! A *claim* is the exclusive queue of `Broker::claim`, which each new connection creates again. The *restorer*
+//! (`restore.rs`) then repeats its bindings, and declares a shared queue again that the broker has lost.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,8 @@
-//! Exchanges the frames of one session.
+//! Opens an AMQP 1.0 connection with one session, and exchanges its frames. The `queue` methods only buffer a frame until
+//! the next flush.
+//!
+//! A *link* carries messages in one direction, and its *handle* is its number in the session. `attach` opens one, `detach`
+//! closes it, a `transfer` carries a part of a message, and a `flow` grants credit for messages or a window for transfers.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker, ready};
@@ -144,6 +148,7 @@ impl Session {
             next_outgoing_id: 0,
             incoming_window: WINDOW,
             outgoing_window: WINDOW,
+            // `link.rs`, `management.rs` and `request.rs` use the handles 0 to 4.
             handle_max: Handle(4),
             offered_capabilities: None,
             desired_capabilities: None,

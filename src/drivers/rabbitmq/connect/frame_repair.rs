@@ -34,6 +34,10 @@ const PROTOCOL_HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 const DEEPEST: usize = 60;
 
 /// The properties of a message in their order: [`TABLE`], 0 for a short text, or the size of a number.
+///
+/// They are content type, content encoding, headers, delivery mode, priority, correlation id, reply-to, expiration,
+/// message id, timestamp, type, user id, app id and cluster id. A frame has only those whose flag is set, from the
+/// highest bit on.
 const PROPERTIES: [usize; 14] = [0, 0, TABLE, 1, 1, 0, 0, 0, 0, 8, 0, 0, 0, 0];
 const TABLE: usize = usize::MAX;
 
@@ -52,6 +56,7 @@ pub(in crate::drivers::rabbitmq) fn repair(frame: &mut [u8]) -> Option<()> {
         if method == 60 {
             text(&mut left)?; // the tag of the consumer
         }
+        // Skips the delivery tag and the flag `redelivered`.
         take(&mut left, 9)?;
         text(&mut left)?;
         return text(&mut left);
@@ -119,6 +124,9 @@ fn entries(mut left: &mut [u8], named: bool, depth: usize) -> Option<()> {
 }
 
 /// Returns the size of a header value in bytes.
+///
+/// `kind` is AMQP's type code: `V` is void, `t` a boolean, `f` and `d` floats, `D` a decimal, `T` a timestamp, `S` a long
+/// text, `x` bytes, `F` a table and `A` a list. The others are integers.
 fn size(kind: u8, value: &[u8]) -> Option<usize> {
     Some(match kind {
         b'V' => 0,
@@ -170,6 +178,7 @@ impl<S> RepairingStream<S> {
         Self { filter: Some(Box::new(filter)), ..self }
     }
 
+    /// Repairs and filters each frame that has become complete, and moves `whole` past it.
     fn frames(&mut self) {
         while let Some(head) = self.read.get(self.whole..self.filled).and_then(<[u8]>::first_chunk::<HEAD>) {
             let [_, _, _, length @ ..] = *head;

@@ -22,14 +22,14 @@ pub(super) struct Peer {
     greeting: OnceLock<connection::Start>,
     /// Has an entry for the latest channel with each number.
     refusals: Mutex<HashMap<u16, Refusal>>,
-    /// True if the broker has missed a permission. Perhaps the login has expired.
+    /// True if the broker has closed a channel for a missing permission. Perhaps the login has expired.
     has_forbidden: AtomicBool,
 }
 
 impl Peer {
     /// Notes a method frame, and may change it. Returns false if lapin must not get the frame.
     pub(super) fn filter(&self, frame: &mut [u8]) -> bool {
-        // Only the classes `connection` and `channel` matter.
+        // The type, the channel number, the length and the class. Only `connection` (10) and `channel` (20) matter.
         let [_, high, low, _, _, _, _, 0, 10 | 20, ..] = *frame else { return true };
         let Ok((_, method)) = parse_class(&frame[HEAD..]) else { return true };
         let number = u16::from_be_bytes([high, low]);
@@ -71,7 +71,7 @@ impl Peer {
         self.refusals().values().filter(|refusal| refusal.get().is_some()).count()
     }
 
-    /// Returns true if the broker has missed a permission since the last call.
+    /// Returns true if the broker has closed a channel for a missing permission since the last call.
     pub(super) fn take_forbidden(&self) -> bool {
         self.has_forbidden.swap(false, Ordering::Relaxed)
     }

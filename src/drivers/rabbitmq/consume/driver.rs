@@ -10,6 +10,9 @@
 //! | `crashes` | counts crashes in a classic queue |
 //! | `keyed` | the settings and warnings of a keyed queue |
 //! | `check`, `watchdog` | notice a replaced or unresponsive queue |
+//!
+//! `consume.rs` defines the terms, such as *pushed*, *credit* and *anchor*. The *restorer* (`restore.rs`) declares queues
+//! and bindings again after a lost connection.
 
 mod check;
 mod consumers;
@@ -115,7 +118,7 @@ impl Setup {
 /// Its lock is the innermost one: while it is held, no other lock of the driver is taken.
 struct State {
     setup: Arc<Setup>,
-    /// For the queue, and for a chosen dead-letter queue. Empty once the source has closed.
+    /// These tell the restorer that the queue and a chosen dead-letter queue are in use. Empty once the source has closed.
     registrations: Vec<Registration>,
     /// The task that notices a queue without a majority, and a node that is cut off from its cluster.
     watchdog: Option<AbortOnDropHandle<()>>,
@@ -124,7 +127,8 @@ struct State {
     /// The number of consumers that this source has ever started.
     started_consumers: u32,
     handler_name: Option<String>,
-    /// True if the queue may have been replaced by the time that the next channel opens.
+    /// True if the queue may have been replaced by the time that the next channel opens. Each consumer sets it, because its
+    /// channel may end for that reason, and the inspection before the next channel clears it.
     is_outdated: bool,
     /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts.
     may_lack_bindings: bool,
@@ -132,9 +136,10 @@ struct State {
     needs_rebind: bool,
     /// True if the last inspection has found the arguments of the queue.
     sees_arguments: bool,
-    /// True until the queue was claimed once. Later, `AlreadyClaimed` is transient, because the broker may still keep
-    /// the queue for the lost connection.
+    /// True for `Access::Claimed` until the queue was claimed once, and never for another access. Later, `AlreadyClaimed`
+    /// is transient, because the broker may still keep the queue for the lost connection.
     is_claiming: bool,
+    /// Set by `close` before it waits for `changing`, so that a `prefetch` that still runs ends the channel itself.
     is_closed: bool,
 }
 

@@ -16,6 +16,10 @@
 //! messages that the broker may push, and *surplus* the pushed messages that the engine does not want yet. An *anchor*
 //! is a minimal consumer that keeps an auto-delete queue alive. A message *crosses* a cancel if it is in transit at
 //! that moment.
+//!
+//! A *return* is a message that the queue delivers again. A `limit` is the AMQP prefetch of one consumer, a `total` also
+//! counts the unsettled messages of earlier consumers, and `limits` are the program's settings. A message is *in use*
+//! while a handler works on it, and *held* while its retry waits in this process.
 
 #[cfg(test)]
 mod tests;
@@ -172,6 +176,7 @@ impl Planner {
         }
     }
 
+    /// Changes the mode, after a test of the queue, or when a fixed consumer has given up its place.
     pub(super) fn decide(&mut self, mode: ConsumerMode) {
         self.mode = mode;
     }
@@ -229,6 +234,7 @@ impl Planner {
         // A call from before the last timeout may still hang. Its message has then waited here, without being in use.
         let earlier = self.timeout.map_or(0, |timeout| timeout.late_calls);
         let late_calls = acks.in_use() + earlier.min(acks.waiting_up_to(self.last_return));
+        // The source has acked `acked` messages while the oldest one waited, so half as many fit well within the timeout.
         Some(LastTimeout { safe_prefetch: (acked / 2).max(1), late_calls, applies: true, is_last_loss: true })
     }
 
@@ -338,6 +344,7 @@ impl Planner {
     /// Lowers a demand to the messages that the source can settle, or requeue in order, in time.
     fn allow(&self, Credit { mut count, mut limits, further }: Credit, situation: Situation<'_>) -> Credit {
         let Situation { profile, acks, .. } = situation;
+        // After a `consumer_timeout`: the safe prefetch, or else one more message than those that occupy a worker.
         if let Some(timeout) = self.timeout.filter(|timeout| timeout.applies && !self.turns_timeout_off()) {
             // If all messages wait for a key or a retry, only a further one can start.
             let is_blocked = acks.in_use() == 0 && !situation.has_pushed;
@@ -403,6 +410,8 @@ impl Planner {
         limit.min(HIGHEST_PREFETCH)
     }
 
+    /// Hands over at first to collect the returns of an earlier consumer, and later if the prefetch has been too low for
+    /// `SHORTAGE`.
     fn plan_handover(
         &mut self,
         Credit { count: wanted, limits, .. }: Credit,
@@ -425,6 +434,7 @@ impl Planner {
         }
         let due = if let Growth::Due(due) = self.growth { due } else { after(now, SHORTAGE) };
         self.growth = Growth::Due(due);
+        // At least a quarter of the prefetch is in use. A handover needs a queue with enough messages to use up the credit.
         let is_busy = self.credit(acks) * 4 <= self.limit * 3;
         if due <= now && is_busy { Step::HandOver(Reason::Shortage { limit }) } else { Step::Stay }
     }

@@ -21,6 +21,8 @@ const READ: &str = "read retries";
 const STORE: &str = "store retries";
 
 impl Client {
+    /// Returns the bodies of the marker's messages. They are not acked, so they return to the queue when the channel
+    /// closes.
     pub(super) async fn read_retry_marker(&self, marker: &str) -> Result<Vec<Bytes>> {
         match self.on_channel(READ, async |channel: &Channel| take(channel, marker).await).await {
             Ok((texts, _)) => Ok(texts),
@@ -51,6 +53,7 @@ impl Client {
         if let Some(tag) = last_tag {
             channel.call(STORE, channel.basic_ack(tag, BasicAckOptions { multiple: true })).await?;
         }
+        // Another process may have published its record meanwhile.
         let if_empty = QueueDeleteOptions { if_empty: true, ..QueueDeleteOptions::default() };
         if edited.is_none()
             && let Err(error) = channel.call(STORE, channel.queue_delete(marker.into(), if_empty)).await

@@ -10,6 +10,19 @@
 //!
 //! Dropping the subscription closes the channel. The broker then requeues all unsettled deliveries, and a quorum queue
 //! counts that towards their delivery limit.
+//!
+//! The terms of this file:
+//!
+//! - The *source* is what the program reads. It outlives its channels, and the *engine* fetches its messages.
+//! - A *consumer* is an AMQP consumer. Its prefetch is fixed, so the driver replaces it when the [`Planner`] chooses
+//!   another.
+//! - The *credit* is the number of further messages that the broker may push. Each ack that is sent adds one, so the driver
+//!   *withholds* acks to stop the deliveries without a cancel.
+//! - A *return* is a message that the broker delivers again, after a requeue or a closed channel.
+//! - The *failures* of a message, or its *crash count*, are its `unsettled_deliveries`: the deliveries that have ended
+//!   without a settlement. A `QueueConsumer` uses that count to isolate a poison message, and finally to dead-letter it.
+//! - A *copy* is a delivery that the driver publishes again and then acks, where a requeue would do harm.
+//! - A *keyed* queue is a quorum queue with a single active consumer, which must keep the messages of each key in order.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -66,12 +79,14 @@ pub(in crate::drivers::rabbitmq) struct Token {
     /// The number of the consumer that has received the message, or 0 after `basic.get`.
     pub(super) consumer: u64,
     /// A clone of the message, if `basic.nack` could break the order or exhaust the delivery limit. A requeue then
-    /// [restores](Subscription::restore) the message in this process, or publishes a copy.
+    /// [restores](Subscription::restore) the message in this process, or publishes a copy. `None` if a nack is safe.
     pub(super) kept: Option<Message>,
     /// True for a copy that came through the default exchange, and so with another routing key than the original.
+    /// The driver does not reject such a dead letter if the broker would route it by that key.
     pub(super) is_rerouted: bool,
     /// True if the message is redelivered, no requeue of this source explains that, and the broker has not counted it.
     /// It may have been in flight when a process crashed.
+    /// `driver/crashes.rs` decides whether to count that crash.
     pub(super) is_returned_by_other: bool,
 }
 
@@ -119,6 +134,7 @@ pub(super) enum Slot {
 }
 
 impl Slot {
+    /// Returns the subscription, if there is one. It opens nothing, and the broker may have ended the result.
     pub(super) fn open(&mut self) -> Option<&mut Subscription> {
         match self {
             Self::Empty(_) => None,
@@ -159,6 +175,7 @@ impl Slot {
         }
     }
 
+    /// Returns what the next channel must know about an exceeded `consumer_timeout`, on this channel or an earlier one.
     fn last_timeout(&mut self) -> Option<LastTimeout> {
         match self {
             Self::Empty(timeout) => *timeout,
@@ -207,6 +224,22 @@ impl LastDeliveries {
 ///   a delivery that `acks` has not seen yet, and that message would be lost.
 /// - `ended` never returns to `None`. Once it is set, the broker may have requeued the deliveries, so the driver
 ///   reports their settlements as `Stale`, and opens a new channel.
+///
+/// Its state follows from several fields:
+///
+/// | state | sign | entered by |
+/// |---|---|---|
+/// | idle | no `consumers` | `new`, or the end of the last cancelled consumer |
+/// | starting a consumer | `is_starting` | `begin_consumer`. It lasts until `add`, or an error closes the channel |
+/// | consuming | the planner's limit is above 0 | `add`, after which the driver tells the planner the limit |
+/// | anchored | one consumer, and the planner's limit is 0 | `add` for the anchor, and `cancel` for the others |
+/// | ended | `ended` | `collect`, from any state |
+///
+/// The first consumer in the mode `AnchoredOrFixed` counts as an anchor, too, until the test of the queue has decided.
+///
+/// An open source changes its consumers only under its `changing` lock. But it releases the slot while it waits for the
+/// broker, so fetches, settlements and the background task can run between `begin_consumer` and `add`, and during a
+/// cancel.
 pub(super) struct Subscription {
     /// Distinguishes channels, because tags start again on each.
     generation: u64,
@@ -216,10 +249,13 @@ pub(super) struct Subscription {
     pub(super) acks: Acks,
     /// The messages that have arrived, and that the engine has not fetched.
     pub(super) pushed: Pushed<Token>,
+    /// The deliveries that the broker dead-letters if the channel closes.
     last_deliveries: LastDeliveries,
+    /// Notices that a keyed queue redelivers out of order.
     late_returns: LateReturns,
+    /// Estimates the disk space that the oldest unsettled message keeps the queue from freeing.
     log_growth: LogGrowth,
-    /// The crash count of the last message that arrived.
+    /// The crash count of the last message that arrived, before `accept` has capped it.
     last_failures: Option<u32>,
     /// Decides the prefetch. It must be told of each consumer and each delivery.
     pub(super) planner: Planner,
@@ -231,15 +267,20 @@ pub(super) struct Subscription {
     burst: Burst,
     /// Oldest first. There are several only while one replaces another.
     consumers: Vec<ConsumerEntry>,
-    /// Set if the broker has ended a consumer. The channel may stay open, so its status does not show this.
+    /// Set if the broker has closed the channel or ended a consumer. In the second case the channel may stay open, so its
+    /// status does not show this.
     ended: Option<Error>,
     /// True while a consumer starts. Its deliveries cannot be read yet, so nothing is collected, to keep the tags in
     /// order.
     is_starting: bool,
-    /// The number of requeued messages that have not arrived again, and that no other source had returned before.
+    /// The number of messages that this subscription has requeued, and that have not arrived again. It leaves out those
+    /// with `is_returned_by_other`, so that they have that flag again when they return.
+    ///
+    /// It is an estimate: a redelivery does not say who has requeued it, so the next ones are taken to be ours.
     own_returns: usize,
     /// True if the last delivery has brought `own_returns` to 0. Requeued messages arrive in order, so no earlier one
     /// is left.
+    /// An ordered source that stops uses this to tell whether it must warn about the order.
     pub(super) has_own_returns_back: bool,
     limit_warning: Once,
     /// The number of messages that have arrived plus that of consumers that have started. It only grows.
@@ -316,6 +357,8 @@ impl Subscription {
     }
 
     /// Adds a consumer that the broker has confirmed, and resumes collecting. `took` is the time that its start took.
+    ///
+    /// The pending acks go first, or the planner would count them against the credit of the new consumer.
     pub(super) fn add(&mut self, consumer: Consumer, priority: i32, took: Duration) {
         self.send_acks();
         self.planner.note_consumer(priority, took, &self.acks);
@@ -360,6 +403,7 @@ impl Subscription {
         tags
     }
 
+    /// Returns the number of consumers. A cancelled one counts until `collect` has read its last delivery.
     pub(super) fn consumers(&self) -> usize {
         self.consumers.len()
     }
@@ -391,7 +435,8 @@ impl Subscription {
         self.planner.credit(&self.acks)
     }
 
-    /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended the consumer.
+    /// Moves the messages that have arrived to `pushed`. Returns the error if the broker has ended a consumer or closed the
+    /// channel.
     pub(super) fn collect(&mut self) -> Option<&Error> {
         if let Some(refusal) = self.channel.refusal() {
             return Some(self.ended.insert(classify("receive", &refusal)));
@@ -406,7 +451,10 @@ impl Subscription {
         self.ended.as_ref()
     }
 
-    /// Forgets consumers that have ended. Returns true if messages have arrived.
+    /// Appends the deliveries that lapin has buffered to `arrived`, each with the number of its consumer. Returns true if
+    /// there were any.
+    ///
+    /// Forgets consumers that have ended, and sets `ended` unless this source has cancelled them.
     fn poll_consumers(&mut self, arrived: &mut Vec<(Delivery, u64)>) -> bool {
         let (waker, before) = (Waker::from(Arc::clone(&self.signals)), arrived.len());
         self.consumers.retain_mut(|ConsumerEntry { consumer, number, is_cancelled, has_delivered }| {
@@ -420,6 +468,8 @@ impl Subscription {
                     Poll::Ready(Some(Err(error))) => break classify("receive", &error),
                     Poll::Ready(None) if *is_cancelled => return false,
                     Poll::Ready(None) => {
+                        // The entry's `is_cancelled` means a cancel by this source, and the subscription's one by the
+                        // broker.
                         self.is_cancelled = true;
                         let text = match self.rules.cancels_late_consumers && !self.planner.turns_timeout_off() {
                             true => {
@@ -453,6 +503,7 @@ impl Subscription {
         let is_redelivered = delivery.redelivered;
         let (tag, is_direct) = (delivery.delivery_tag, delivery.exchange.as_str().is_empty());
         let counted = broker_count(&delivery);
+        // The broker dead-letters this message if its channel closes before it is settled.
         let is_last = self.rules.dead_letter_limit.is_some_and(|limit| counted >= limit);
         let mut message = received(delivery, ReadFrom { queue: &self.queue, has_dead_letters });
         if self.rules.keeps_log {
@@ -468,12 +519,14 @@ impl Subscription {
             is_redelivered && self.own_returns > 0 && !is_requeued_as_copy(&message, safe_requeues);
         self.own_returns -= usize::from(is_own_return);
         self.has_own_returns_back = is_own_return && self.own_returns == 0;
+        // LavinMQ has counted this redelivery itself, so the driver must not count a crash for it again.
         let is_counted = self.rules.may_count_deliveries && counted > 0;
         if is_counted && !self.rules.sees_arguments {
             self.warn_about_hidden_limit();
         }
         let is_returned_by_other = is_redelivered && !is_own_return && !is_counted;
         self.last_failures = Some(message.unsettled_deliveries());
+        // Caps the reported crash count where the message may be innocent, so that it is not dead-lettered as poison.
         let max_failures = match mode {
             // A fixed consumer keeps its prefetch, so each crash counts against all its messages. The poison message
             // soon becomes the first of a channel (tag 1), so only that one may report a higher count.
@@ -486,6 +539,8 @@ impl Subscription {
         if message.unsettled_deliveries() > max_failures {
             message = message.with_unsettled_deliveries(max_failures);
         }
+        // A fixed consumer requeues within this process, and `AnchoredOrFixed` may turn out to be one. A copy needs the
+        // message, too.
         let is_kept = mode.is_fixed()
             || mode == ConsumerMode::AnchoredOrFixed
             || is_requeued_as_copy(&message, safe_requeues);
@@ -512,6 +567,8 @@ impl Subscription {
     fn has_timed_out(&mut self) -> bool {
         let Some(error) = self.collect() else { return false };
         let text = Chain(error).to_string();
+        // The broker either closes the channel with this text, or, from RabbitMQ 4.3 on, cancels the consumer without a
+        // reason. Such a cancel is taken for a timeout whenever one is possible.
         text.contains("delivery acknowledgement") && text.contains(" timed out")
             || self.is_cancelled && self.rules.cancels_late_consumers && !self.planner.turns_timeout_off()
     }
@@ -521,6 +578,7 @@ impl Subscription {
     /// Its command repeats the current prefetch, because LavinMQ applies it to running consumers, too.
     pub(super) fn round_trip(&self, operation: &'static str) -> impl Future<Output = Result<()>> + use<> {
         let channel = self.channel.clone();
+        // 0 would mean no limit.
         let prefetch = self.planner.limit().max(1) as u16;
         async move { channel.call(operation, channel.basic_qos(prefetch, BasicQosOptions::default())).await }
     }
@@ -543,7 +601,8 @@ impl Subscription {
 
     /// Returns how long to wait for the queue to process the last settlements, before the channel may close.
     pub(super) fn settling_time(&self) -> Option<Duration> {
-        // The next redrive or purge ends after the number of dead letters that the queue reports.
+        // After a long burst, the broker's channel may still hold settlements back, and forgets them if it closes. In a
+        // dead-letter queue each one matters: the next redrive or purge ends after the number that the queue reports.
         let must_arrive = self.burst.is_long() || self.rules.has_dead_letters;
         self.burst.time_left(SystemClock.now()).filter(|_| must_arrive)
     }
@@ -565,6 +624,9 @@ impl Subscription {
     }
 
     /// Sends the pending acks now if they are a quarter of the prefetch. Otherwise, the background task sends them.
+    ///
+    /// A *gap* is an unsettled tag. One frame acks all tags below it, but each ack behind it needs its own frame. So those
+    /// are sent only if they are still many after the others have gone.
     pub(super) fn send_acks_soon(&mut self) {
         let are_many = |open: &Self| open.acks.unsent() * 4 >= open.planner.limit();
         if are_many(self) {
@@ -621,6 +683,7 @@ impl Subscription {
         self.send_acks();
     }
 
+    /// Returns a delivery to its queue with `basic.nack`, at once.
     fn requeue(&mut self, tag: u64) {
         self.nack(tag, true);
     }
@@ -643,7 +706,8 @@ impl Subscription {
         self.burst.add(1, SystemClock.now());
     }
 
-    /// Returns a fetched message to `pushed`, in the order of its tag. It stays unsettled for the broker.
+    /// Requeues a fetched message within this process: it returns to `pushed`, in the order of its tag, and stays unsettled
+    /// for the broker. This has nothing to do with the `restore` module, which declares queues again.
     pub(super) fn restore(&mut self, message: &Message, token: &Token) {
         self.acks.set_in_use(token.tag, false);
         self.pushed.restore(message.clone().into_requeued(), token.clone(), |other| other.tag < token.tag);
@@ -682,6 +746,7 @@ impl Drop for Subscription {
                  may be handled twice; windlass resubscribes automatically{}", Escaped(advice)
             );
         }
+        // The acks must precede the close, or the broker would redeliver messages that were handled.
         self.resume_acks();
         // lapin cancels a dropped consumer in the background, unless its channel is closing. The broker ends the
         // connection if the cancel arrives after the close.
@@ -691,10 +756,12 @@ impl Drop for Subscription {
 }
 
 /// Sends acks once they have waited for [`ACK_DELAY`]. Also collects messages, because lapin buffers them without a
-/// limit.
+/// limit, and requeues the message of an anchor after [`ANCHOR_TIMEOUT`] without a signal.
 ///
 /// Runs until its subscription is dropped.
 async fn run_background_task(slot: Weak<Mutex<Slot>>, signals: Arc<Signals>) {
+    // The time at which the acks behind a gap must be sent. While it is set, the task waits for that time, not for a
+    // signal.
     let mut due = None;
     loop {
         let is_idle = due.is_none()

@@ -4,6 +4,9 @@
 //! That would requeue every message in flight. The publishing connection is no alternative, because an alarm blocks it.
 //!
 //! A queue that can be a quorum queue is declared under its [lock](lock).
+//!
+//! It also does the I/O of the *restorer*, which repeats the program's declarations after a lost connection. Its contract
+//! is in `restore/protocol.rs`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -88,7 +91,8 @@ impl Declarer {
 }
 
 impl Protocol for Declarer {
-    /// A loss is sure to be counted only once its connection has been replaced.
+    /// Opens the consuming connection if it is closed. The dialer is sure to have counted a loss only once the lost
+    /// connection has been replaced.
     fn reconnect(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async { self.consuming.host().await.map(drop) })
     }
@@ -320,6 +324,7 @@ impl Locking for Session<'_> {
     }
 }
 
+/// Maps an error of `try_lock`. The lock is auto-delete, so `NotFound` means that its holder has released it just now.
 fn failed_attempt(error: Error) -> Result<Attempt> {
     match error.kind() {
         ErrorKind::NotFound => Ok(Attempt::Taken),

@@ -106,7 +106,8 @@ pub(crate) struct Unfinished {
 struct Declared {
     /// The time of each part's last successful declaration.
     at: HashMap<Part, Instant>,
-    /// The last error of a part. It is also the result for each call that has begun by this time.
+    /// The last error of a part, which is also the result for each call that has begun by the time stored with it. That
+    /// is the time of the failure, plus `REFUSAL_TIME` for a refusal.
     failures: HashMap<Part, (Instant, Error)>,
     /// The time until which retries declare nothing, because the broker was too slow for the last one.
     slow_until: Option<Instant>,
@@ -161,6 +162,8 @@ impl DelayPathBuilder {
         }
     }
 
+    /// Declares the parts of a path that are not cached, under the mutex of its queue. Returns a cached failure instead
+    /// if that is a recent refusal, or has happened while this call waited for the mutex.
     async fn build(&self, sender: Sender, path: &DelayPath<'_>, commands: &mut impl Commands) -> Result<()> {
         let start = SystemClock.now();
         let declared = self.of(path.queue);

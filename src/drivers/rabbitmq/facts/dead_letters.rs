@@ -82,6 +82,8 @@ impl DeadLetterPlan {
         let has_dead_letters = options.dead_letters_of(origin) == origin;
         let is_chosen = options.dead_letter_queue.is_some();
         let is_native = options.native_dead_letters && !has_dead_letters;
+        // A chosen queue replaces the queue's own rule, unless `native_dead_letters` asks for its named exchange. A rule
+        // for the default exchange must name another queue than the origin.
         let applies = |rule: &Rule| match rule.exchange.as_str() {
             "" => !is_chosen && rule.queue().is_some_and(|queue| queue != origin),
             _ => !is_chosen || is_native,

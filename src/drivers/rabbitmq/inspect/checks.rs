@@ -2,6 +2,10 @@
 //!
 //! AMQP 0-9-1 has no command for this, but the broker's errors name them. Each command for RabbitMQ has an invalid
 //! argument, so it can create neither a queue nor a consumer. Other products, such as LavinMQ, name nothing in their errors.
+//!
+//! The search declares the queue with a *guess*. The broker refuses that and names the first difference, which corrects the
+//! guess, until it accepts one. The invalid argument is the *guard*. Other products allow none, so there a declaration can
+//! create a queue that was deleted just now.
 
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 
@@ -107,6 +111,7 @@ impl Inspector<'_> {
         match profile.text("x-queue-type") {
             Some("classic") => profile.kind = Kind::Classic,
             Some("quorum") => profile.kind = Kind::Quorum,
+            // The arguments are hidden. If the broker checks those of a consumer, a refusal below can still show the type.
             _ if self.checks_consumer_arguments().await? => {}
             _ if self.client.consuming().open().await?.is_rabbitmq() => return Ok(profile),
             _ => return Ok(Profile::of_other_product(self.usual_declaration().await?)),

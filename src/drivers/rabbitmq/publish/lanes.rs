@@ -3,6 +3,9 @@
 //! RabbitMQ stops reading from a connection after 400 messages to a queue that cannot store them. So each target has at
 //! most 200 unconfirmed messages on the shared connection. At a round trip of 20 ms, that allows only 10,000 messages a
 //! second. One queue at a time can therefore move to a separate connection, where it holds up no others.
+//!
+//! That connection is called *bulk*. A *window* limits the unconfirmed messages of a target: each message takes some of its
+//! *places* until the broker has confirmed it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -84,7 +87,8 @@ impl Lanes {
             }
             self.bulk = None;
         } else if is_free && window.is_full() && units(BULK_UNIT) < weight && has_bulk(true) {
-            // The first message needs the whole window, so it waits until all on the other connection are confirmed.
+            // No other queue uses the connection, this window is full, and the message would need fewer places there. The
+            // first message needs the whole window, so it waits until all on the other connection are confirmed.
             let first = Assignment { lane: Lane::Bulk(queue.clone()), window, weight: PLACES };
             self.bulk = Some(lane);
             return first;

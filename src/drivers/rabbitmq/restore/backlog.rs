@@ -1,4 +1,7 @@
-//! The declarations that the restorer has yet to repeat.
+//! The declarations that the restorer has yet to repeat after a lost connection. Does no I/O.
+//!
+//! An object is *due* until its next attempt, and *failed* while the broker has refused its last one. It can be both, if it
+//! becomes due again after a refusal.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -29,6 +32,7 @@ pub(super) struct Failure {
 
 impl Backlog {
     pub(super) fn add(&mut self, mut objects: Vec<Object>) {
+        // An earlier loss of data no longer matters once all objects that were due then have been tried.
         self.is_after_data_loss &= !self.due.is_empty();
         let mut known = HashSet::<&Object>::from_iter(&self.due);
         let mut is_new = Vec::from_iter(objects.iter().map(|object| known.insert(object))).into_iter();

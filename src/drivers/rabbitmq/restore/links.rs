@@ -1,6 +1,7 @@
 //! The restorer's methods for AMQP 1.0, where each source has its own connection, and reports what it finds there.
 //!
-//! A queue is *unverified* from a lost connection until someone has seen that it still exists.
+//! The restorer declares queues and bindings again after a lost connection, and its *backlog* has those that are still to
+//! be sent. A queue is *unverified* from a lost connection until someone has seen that it still exists.
 
 use super::Restorer;
 use crate::broker::topology::Destination;

@@ -304,7 +304,8 @@ impl Record {
         objects
     }
 
-    /// Returns the queues and exchanges that reconnects leave out.
+    /// Returns the queues and exchanges that reconnects leave out: the candidates from which no binding leads, directly or
+    /// through other exchanges, to anything that is still in use.
     pub(super) fn abandoned(&self) -> BTreeSet<Node<'_>> {
         let candidates = BTreeSet::from_iter(self.candidates.ranks.keys().map(Node::from));
         let others = self.binding_edges().map(|(_, to)| to).filter(|to| !candidates.contains(to));

@@ -48,6 +48,8 @@ pub(crate) fn take_counts(headers: &mut Headers, returned: i64, from: ReadFrom<'
     apply_annotations(headers);
     let mut attempt = take_count(headers, ATTEMPT).unwrap_or(1).max(1);
     let mut unsettled = take_count(headers, UNSETTLED).unwrap_or(0);
+    // The counts start again if they were made for another queue. They still apply in a wait queue of that one, and in any
+    // dead-letter queue.
     if let Some(HeaderValue::Text(value)) = headers.remove(Message::COUNTED_FOR)
         && let Some(owner) = value.strip_prefix(&owner_header(attempt, unsettled, "").1)
         && !(owner == from.queue || Some(owner) == destination_of(from.queue) || from.has_dead_letters)

@@ -1,4 +1,9 @@
 //! The past of a message: the route by which it has reached its queue, and the queues that have dead-lettered it.
+//!
+//! A *death* is an entry that the broker writes when it dead-letters a message, and a *record* is the `DeadLetter` in
+//! windlass's own headers. A *timer* is a queue in which a message waits until it expires, so that its death is a delay
+//! and no failure. The *route* is the exchange and the routing key of the original publish, which retries and
+//! dead-lettering replace.
 
 use std::time::{Duration, SystemTime};
 
@@ -79,6 +84,7 @@ impl Death {
         let is_recent = self.at().duration_since(record.at).unwrap_or_default() <= SAME_EVENT;
         // The record of an unreadable message can lack queue and time.
         let is_same = record.queue.is_empty() || record.queue == self.queue && is_recent;
+        // The record stays if this entry is the rejection that it describes, or a later death in a dead-letter queue.
         !(self.reason == "rejected" && is_same || is_dead_letter_queue(&self.queue))
     }
 }
@@ -182,6 +188,8 @@ fn first_arrival<'a>(deaths: &'a [Death], exchange: &str, from: ReadFrom<'_>) ->
             return own;
         }
     }
+    // The consumer's queue is that of the first failure. Without one, it is the last queue in which the message has
+    // expired, not counting dead-letter queues.
     let failure = oldest(deaths.iter().filter(|death| !death.is_expiry()));
     let expiry = deaths.iter().find(|death| !is_dead_letter_queue(&death.queue));
     let origin = &failure.or(expiry).unwrap_or(newest).queue;

@@ -38,6 +38,8 @@ impl RabbitDriver {
         }
         let setup = self.setup();
         let rules = QueueRules {
+            // From `SUSPICIOUS` crashes on, a requeue must be a copy, so that only a crash sets `redelivered`. See
+            // `crashes.rs`.
             safe_requeues: if self.counts_crashes() {
                 setup.profile.safe_requeues().min(Message::SUSPICIOUS)
             } else {
@@ -122,7 +124,7 @@ impl RabbitDriver {
         consumer_tag(self.options.consumer_tag.as_deref(), state.handler_name.as_deref(), number)
     }
 
-    /// Adds the queue to an error, and notes a missing queue. Once the source has opened, each error becomes transient.
+    /// Adds the queue to an error, and notes a missing queue. Makes the error transient, except during the first `claim`.
     pub(super) fn explain(&self, mut error: Error) -> Error {
         if error.kind() == ErrorKind::NotFound {
             self.state().note_missing_queue();
@@ -211,6 +213,7 @@ impl RabbitDriver {
         }
         let Some(mut subscription) = self.lock().take() else { return Ok(()) };
         subscription.resume_acks();
+        // If the broker has ended the subscription, it may have taken the messages back already.
         let holds_messages = !subscription.has_ended();
         if holds_messages {
             // Closing the channel ends the consumers, which is no timeout.
@@ -218,6 +221,7 @@ impl RabbitDriver {
         }
         let channel = &subscription.channel;
         if exclusive {
+            // Another queue may have the name by now, and must not be deleted. The refusal has closed the channel.
             if self.declare_exclusive(channel, "close").await.is_err() {
                 return Ok(());
             }
@@ -254,6 +258,7 @@ impl RabbitDriver {
         if !self.plan(|planner, situation| planner.leaves_by_closing(situation))? {
             self.cancel_except(None, 0).await?;
             let messages = self.on_open(|open| {
+                // In a fixed mode, the requeues below would only put the messages back into `pushed`.
                 open.planner.decide(ConsumerMode::Free);
                 open.pushed.len()
             })?;

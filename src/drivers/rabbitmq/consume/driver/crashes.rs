@@ -93,6 +93,7 @@ impl RabbitDriver {
         self.leave_unused_marker(&mut state).await;
         let channel = fetched.first().map(|(_, token)| token.generation);
         state.first_channel = state.first_channel.or(channel);
+        // On a later channel, the redeliveries may be this source's own, from the channel that it has lost.
         if channel != state.first_channel || !fetched.iter().any(|(_, token)| token.is_returned_by_other) {
             return Ok(fetched);
         }
@@ -125,6 +126,7 @@ impl RabbitDriver {
         for (mut message, token) in fetched {
             let is_suspect = token.is_returned_by_other && state.suspects(&message, &token, mode);
             steps.push(async move {
+                // A copy would join the end of the queue, so an ordered source only flags its suspect.
                 if is_suspect && !is_ordered && self.replace_suspect(&message, &token).await {
                     return None;
                 }
@@ -196,6 +198,7 @@ impl RabbitDriver {
         }
     }
 
+    /// Leaves the marker once its redelivered messages are settled, and no further one has arrived for `LINGER`.
     async fn leave_unused_marker(&self, state: &mut CrashState) {
         let Some(marked) = &mut state.marked else { return };
         let now = SystemClock.now();
@@ -230,6 +233,7 @@ impl CrashState {
             marked.tokens.push(Token { kept: None, ..token.clone() });
         }
         match (message.unsettled_deliveries(), &mut self.suspects_left) {
+            // A first crash needs the evidence of the marker, which sets this budget. A message with a count needs none.
             (0, Some(left @ 1..)) => {
                 *left -= 1;
                 true

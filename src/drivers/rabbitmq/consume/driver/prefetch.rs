@@ -8,6 +8,10 @@
 //!
 //! Callers hold the driver's `changing` lock. Before RabbitMQ 4.3, a pushed message that has returned 5 times stays in
 //! memory until its copy is published.
+//!
+//! A *fixed* consumer must stay active, as on a queue with a single active consumer. It changes its prefetch only by a
+//! *handover*, in which a successor starts before it ends. A *probe* lets a queue that sorts by priority push a few further
+//! messages, so that the engine finds urgent ones. It is unrelated to the probes of the watchdog.
 
 use std::time::Duration;
 
@@ -159,6 +163,7 @@ impl RabbitDriver {
         let setup = self.setup();
         self.use_up_credit(|open| open.planner.must_avoid_crossing(&setup.profile)).await;
         self.unsubscribe().await?;
+        // Even if the surplus stays, the messages above the limit in bytes must return, because only their tags were kept.
         self.requeue_pushed(if replacement.returns_surplus { 0 } else { usize::MAX }).await?;
         let limit =
             self.on_open(|open| open.planner.next_limit(replacement, &open.acks, SystemClock.now()))?;
@@ -254,6 +259,8 @@ impl RabbitDriver {
             return Ok(());
         }
         let setup = self.setup();
+        // The source holds only some of the requeued messages. A classic queue (`Unlimited`) puts each one back in its
+        // place.
         let keeps_order = match Round::of(&setup.profile) {
             Round::Unlimited => true,
             Round::PerConsumer if !setup.profile.delays_requeues() => {

@@ -31,6 +31,7 @@ impl RabbitDriver {
             return self.ack(batch.iter().map(|(token, _)| token));
         }
         let requeues = batch.iter().any(|(_, action)| matches!(action, Action::Requeue));
+        // Rounds wait for the queue to grow, which it does only if no consumer takes the requeued messages again.
         let keeps_order =
             self.lock().open().is_some_and(|open| open.planner.keeps_order() && open.consumers() == 0);
         if requeues && keeps_order { self.settle_in_order(batch).await } else { self.settle_all(batch).await }
@@ -121,6 +122,7 @@ impl RabbitDriver {
                 let copy = counted_for(message, &self.queue).with_id_origin();
                 match self.return_copy(token, &copy, Duration::ZERO).await {
                     Ok(()) => return Ok(()),
+                    // Without a copy, a nack is safe only if no delivery limit can drop the message.
                     Err(_) if self.setup().profile.is_unlimited() => {}
                     Err(_) => return self.with(token, |open| open.restore(message, token)),
                 }

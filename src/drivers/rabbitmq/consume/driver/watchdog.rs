@@ -69,6 +69,9 @@ struct Watchdog {
 
 impl Watchdog {
     /// Marks the subscription while its queue does not answer. Closes it if the queue answers on another node.
+    ///
+    /// The queue counts as silent only if a second probe on the own node fails, too, and the consumer has received nothing
+    /// since before the first.
     async fn run(self) {
         let (mut own, mut is_silent) = (self.probe(&self.host), false);
         loop {
