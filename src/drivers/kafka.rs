@@ -9,6 +9,11 @@
     doc = include_str!("../../docs/reference/kafka.md")
 )]
 
+// A source is served by background threads, which share a `Feed` for each consumed topic. Start with `driver` and
+// `consumers` for consuming, `publisher` for publishing, and `names` for the topics behind a queue.
+//
+// In this driver, a "broker" is a Kafka node, `Broker` is windlass's handle to the cluster, and a "client" is an instance
+// of librdkafka.
 mod activity;
 mod admin;
 mod backend;

@@ -214,6 +214,8 @@ impl Connector {
         }
     }
 
+    /// Connects with a driver from `register_scheme`. Unlike a built-in one, it leaves two jobs to this function:
+    /// repeating the first connect, and removing passwords from its errors.
     async fn run_registered(self, scheme: &str) -> Result<Broker> {
         let url = self.settings.url.clone();
         let connect = schemes::find_registered(scheme)
@@ -229,6 +231,8 @@ impl Connector {
         .await
     }
 
+    /// Runs the steps that all drivers share around `connect`. `prepare` comes first, because it can create the virtual
+    /// host and the user with which the driver logs in.
     async fn run<F: Future<Output = Result<Broker>>>(
         self,
         connect: impl FnOnce(Endpoint) -> F,

@@ -7,6 +7,12 @@
 //! | `publishing` | timeouts, order and batches of publishes, also during an outage |
 //! | `exclusive` | `claim` and `subscribe`, on brokers without exclusive queues |
 //! | `retention` | the limits for the age and the number of dead letters |
+//! | `calls` | passes each reply to the `request` that waits for it |
+//! | `progress` | counts the settlements of a source, for the statistics in a SQL database |
+//! | `memo` | caches a costly reply of the broker for a second |
+//! | `escaping` | turns bytes that are not UTF-8 into text, without making different ones equal |
+//! | `thread_logs` | passes the `tracing` subscriber on to the threads of a driver |
+//! | `fuzzing` | describes a parser for the fuzz tests |
 //!
 //! Built-in drivers implement the same [`Driver`], [`Backend`](crate::engine::Backend) and [`Tools`](crate::engine::Tools) as
 //! those of other crates. A new argument is a field of a request, and a new fact is a field of `SourceFacts` or

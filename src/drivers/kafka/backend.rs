@@ -88,6 +88,7 @@ impl Kafka {
 
     /// Warns once if a name such as `pay.dlq` is also that of a topic, which the user may mean.
     async fn warn_of_name_collision(&self, queue: &str) {
+        // `is_open` is true while no lookup has answered the question for this name.
         let is_open =
             is_dead_letter_queue(queue) && topic_of(queue).is_ok() && !self.compared.lock().contains(queue);
         if !is_open {
@@ -137,6 +138,7 @@ impl Kafka {
     /// are due.
     async fn count_all(&self, all: &[Topics]) -> Result<Survey> {
         let mut survey = Survey::from(QueueStats::default());
+        // The totals over all queues: finished records, retries ever written, and the groups' `Offsets::position`.
         let mut settled = 0;
         let mut retried = 0;
         let mut position = 0;

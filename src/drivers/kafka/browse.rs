@@ -116,6 +116,7 @@ impl Reader<'_> {
         ranges
             .values_mut()
             .for_each(|range| range.end = range.end.min(range.start.saturating_add(MAX_COUNTED)));
+        // `is_last_due` tells for each partition if the last unfinished retry that was read is due.
         let (mut count, mut earliest, mut is_last_due) = (0, None, ByPartition::new());
         self.read(ranges.clone(), |partition, offset, incoming| {
             if let Incoming::Message(stored) = incoming
@@ -229,7 +230,7 @@ impl Reader<'_> {
 
     /// Runs a task with a consumer that reads from `starts`, unless there are none.
     ///
-    /// Uses the broker's shared consumer, or a temporary one if another task keeps that for long. After an error, the
+    /// Uses the shared consumer, or a temporary one if another task keeps that for long. After an error, the
     /// consumer is discarded, because its assignment and its position are unknown.
     fn with_consumer(
         &self,

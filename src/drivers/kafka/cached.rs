@@ -63,6 +63,7 @@ impl<C: Send + Sync + 'static> Cached<C> {
             while !stop.is_cancelled() && (is_needed() || Arc::strong_count(&owned) > 1) {
                 serve(&owned);
             }
+            // After an idle timeout, this tells `get` to create a new client instead of borrowing this one.
             stop.cancel();
             drop_here(owned);
         })?;

@@ -92,11 +92,14 @@ pub(super) async fn inspect(
     };
     let (mut needed, permissions, dead_letters) =
         tokio::join!(check_reading(clients, topics.first()), retries, dead_letters);
+    // Only a source of a main topic has `permissions`, and only it can choose another place for its dead letters.
     let has_no_place =
         dead_letters.as_ref().is_err_and(is_missing) && permissions.is_some() && external.is_none();
     needed.extend(
         dead_letters.err().into_iter().chain(permissions.as_ref().and_then(RetryPermissions::unknown)),
     );
+    // `needed` now has all errors that fail the open. One that leaves the result unknown, such as a timeout, comes first
+    // and is returned alone. Without any error, the remaining steps only warn or read settings.
     let Some(first) = needed.iter().find(|error| !is_missing(error)).or(needed.first()) else {
         check_settings(clients, destinations, permissions.as_ref()).await?;
         warn_of_stranded_retries(clients, topics).await;

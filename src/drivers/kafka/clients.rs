@@ -1,11 +1,12 @@
-//! The librdkafka clients that all sources and tools of a broker share, and the requests about topics, offsets and
+//! The librdkafka clients that all sources and tools of a `Broker` share, and the requests about topics, offsets and
 //! groups.
 //!
 //! Hosted clusters limit connections and logins, so each client serves many topics. [`Clients`] owns them. Async code
 //! calls [`Clients::inspect`], which runs a task on a thread of its own, and gives it an [`Inspector`] for its blocking
 //! requests.
 //!
-//! The clients that join groups and fetch for sources are one layer up, in `consumers`.
+//! The clients that join groups and fetch for sources are one layer up, in `consumers`, which also explains the feeds and
+//! the watcher. A "checkpoint" is a group's commit in one partition, with the later offsets that it has finished.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -407,6 +408,7 @@ impl<'a> Inspector<'a> {
         })
     }
 
+    /// Commits without joining the group. Ignores the partitions whose error code `is_harmless`.
     fn write(&self, topic: &Topic, all: &[Commit], is_harmless: fn(Code) -> bool) -> Result<()> {
         let written = self.ask_group(topic, all, |client, group, all, deadline| {
             let mut replies = commits::write(client, group, all, deadline)?;
@@ -417,6 +419,7 @@ impl<'a> Inspector<'a> {
         written.map(drop)
     }
 
+    /// Reads or writes commits at the coordinator of the topic's group. The error of any partition fails the call.
     fn ask_group(
         &self,
         topic: &Topic,

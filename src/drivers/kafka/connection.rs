@@ -1,9 +1,13 @@
 //! Creates librdkafka clients, and tracks whether they are connected.
 //!
 //! librdkafka reconnects by itself, and reports failures only through callbacks and log lines. The [`Context`] of each
-//! client turns those into an "outage": the error that explains why no broker can be used. The thread that polls a
-//! client calls [`Context::probe`] to find out when the outage is over. [`Cluster`] has what all clients of a `Broker`
-//! share.
+//! client turns those into an "outage": the error that explains why no broker can be used. The thread that polls a client
+//! calls [`Context::probe`] to find out when the outage is over. `Connection` lists the states of a client. [`Cluster`]
+//! has what all clients of a `Broker` share.
+//!
+//! A "broker" is a Kafka node, whereas `Broker` is windlass's handle to the whole cluster. A "member" is the client that
+//! joins a consumer group and commits, and a "fetcher" is the client that reads the records (see `consumers`). "Signals"
+//! are the events that both extract from librdkafka's log lines (see `signals`).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,15 +60,16 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The time in which all brokers learn that a topic was created or deleted, also busy ones.
 const PROPAGATION: Duration = Duration::from_secs(10);
 
-/// The parts that all clients of a broker share.
+/// The parts that all clients of a `Broker` share.
 pub(super) struct Cluster {
     pub(super) options: Options,
     pub(super) dialer: Arc<Dialer>,
     pub(super) threads: Threads,
     login: Login,
-    /// The last failed connection of any client, and its time.
+    /// The last failed connection of any client, and its time. Only `explain` reads it. A later success does not clear
+    /// it: it expires after `FAILURE_LIFETIME`.
     failure: Mutex<Option<(Error, Instant)>>,
-    /// True once a client has connected, which shows that the settings fit the port.
+    /// True once a probe of any client has succeeded, which shows that the settings fit the port. Never reset.
     has_connected: AtomicBool,
     quota_warned_at: Mutex<Option<Instant>>,
     /// The topics that this `Broker` has recently created or deleted, and the time by which all brokers know of that.
@@ -111,12 +116,16 @@ impl Cluster {
         let fix = "check that the brokers are running, and that their `advertised.listeners` are reachable";
         let describe = |failure: &Error| {
             let text = failure.to_string();
+            // `Display` starts with the operation and the kind, which the new sentence already states.
             let reason = text.trim_start_matches("connect: ").trim_start_matches("no connection: ");
             format!("the last connection attempt failed: {reason}")
         };
         let cause = match failure {
+            // The error already names the quota.
             Some((failure, _)) if is_over_quota(&failure) && is_over_quota(&error) => return error,
+            // A login, a certificate or a quota has its own fix in its text.
             Some((failure, _)) if !failure.is_transient() || is_over_quota(&failure) => describe(&failure),
+            // Each failure has the operation `connect`. An error with that operation has its own reason.
             Some((failure, _)) if error.operation() != failure.operation() => {
                 format!("{}; {fix}", describe(&failure))
             }
@@ -244,7 +253,8 @@ pub(super) struct Context<T: Send + Sync> {
     pub(super) cluster: Arc<Cluster>,
     pub(super) signals: Signals,
     pub(super) logs: Logs,
-    /// The reason why no broker can be used.
+    /// The reason why no broker can be used. It is part of the state that `Connection` describes, and is a channel so
+    /// that publishes can wait for its end.
     outage: watch::Sender<Option<Error>>,
     connection: Mutex<Connection>,
     /// The modification times of the certificate files when the client was created.
@@ -253,18 +263,45 @@ pub(super) struct Context<T: Send + Sync> {
     client: OnceLock<Weak<dyn HasClient<Self>>>,
 }
 
-/// The connection state of one client. A successful probe resets it.
+/// The connection state of one client. With `Context::outage`, its fields form four states:
+///
+/// | state | `watch` | `closed_at` | `outage`, `outage_since` | `is_connected` | `probe` |
+/// |---|---|---|---|---|---|
+/// | new | - | - | - | true | asks a broker |
+/// | connected | set | - | - | true | true at once |
+/// | reconnecting | set | set | - | true | asks a broker |
+/// | outage | - | - | set | false | asks a broker |
+///
+/// The transitions are:
+///
+/// - New or outage to connected: a probe succeeds. This resets all fields.
+/// - Connected to reconnecting: librdkafka reports that all brokers are down, as it also does if an idle connection was
+///   closed.
+/// - Reconnecting to connected: a probe succeeds. The `Dialer` hears of neither step.
+/// - Reconnecting to outage: probes fail for `RECONNECT_TIMEOUT`, or librdkafka repeats its report.
+/// - New to outage: librdkafka reports that all brokers are down.
+/// - Any state to outage: a permanent error, such as a refused login or certificate.
+///
+/// Only members, fetchers and the producers of `publisher` probe. Each changes its state only on the thread that polls
+/// it, in a probe or a callback, so two transitions never interleave. Other threads read the state, and a member's
+/// watchdog thread can set `failure`.
+///
+/// The other clients never become connected, so an outage lasts until they are replaced. The exception is the admin
+/// client, whose outage `renew_token` sets and clears.
 #[derive(Default)]
 struct Connection {
-    /// The last failure of a single broker.
+    /// This client's last failed connection to a single broker. It is no outage, but becomes the reason for one if all
+    /// brokers turn out to be down.
     failure: Option<Error>,
     /// True if the next probe must fetch the credentials again.
     is_login_refused: bool,
+    /// The number of probes since the client was last connected, including the running one. It lengthens their timeout.
     failed_probes: u32,
+    /// The start of the outage, from which `QUOTA_GRACE_PERIOD` counts. A further error replaces only the reason.
     outage_since: Option<Instant>,
     /// The time at which the last connection has ended, until that turns out to be harmless or an outage.
     closed_at: Option<Instant>,
-    /// Set while the client counts as connected. Reports the loss of the connection to the [`Dialer`].
+    /// Set from a successful probe until the next outage. Reports the loss of the connection to the [`Dialer`].
     watch: Option<Watch>,
 }
 
@@ -284,7 +321,7 @@ impl<T: Send + Sync> Context<T> {
 
     /// Returns true if an outage is probably a quota for logins, so that a new client should keep trying.
     ///
-    /// The first client of a broker does not, because [`Dialer::start`] repeats it and reports each cause.
+    /// The first client of a `Broker` does not, because [`Dialer::start`] repeats it and reports each cause.
     pub(super) fn waits_for_quota(&self, outage: &Error) -> bool {
         self.cluster.has_connected.load(Ordering::Relaxed) && may_be_over_quota(outage)
     }
@@ -296,21 +333,29 @@ impl<T: Send + Sync> Context<T> {
         refusal.map_or(Ok(()), Err)
     }
 
+    /// Waits until there is no outage.
     pub(super) async fn until_connected(&self) {
         // This fails only without the sender, which `self` has.
         drop(self.outage.subscribe().wait_for(Option::is_none).await);
     }
 
-    /// Returns true if [`until_connected`](Self::until_connected) would not wait.
+    /// Returns true if no outage is known, so that [`until_connected`](Self::until_connected) would not wait. That
+    /// includes a client that is new or reconnecting. Only `probe` shows that a broker has replied.
     pub(super) fn is_connected(&self) -> bool {
         self.outage.borrow().is_none()
     }
 
+    /// Records a failed connection to one broker, for this client and for `Cluster::explain`. Does not change the state.
     fn note_failure(&self, error: &Error) {
         self.connection.lock().failure = Some(error.clone());
         *self.cluster.failure.lock() = Some((error.clone(), SystemClock.now()));
     }
 
+    /// Enters the outage state, or replaces the reason of the current outage.
+    ///
+    /// The steps need not be atomic, because no probe can run between them (see `Connection`). But `outage_since` must be
+    /// set before the outage is published, or a reader would skip the grace period. And the lock must be free during
+    /// `lose`, which calls the user's `on_event` function.
     fn begin_outage(&self, error: Error) {
         self.connection.lock().closed_at = None;
         self.connection.lock().outage_since.get_or_insert(SystemClock.now());
@@ -335,7 +380,8 @@ impl<T: Send + Sync> Context<T> {
         }
     }
 
-    /// Returns true if the client has replaced its last connection.
+    /// Probes in the reconnecting state. Returns true if the client has replaced its last connection, and begins an
+    /// outage if it has not done so within `RECONNECT_TIMEOUT`.
     fn reconnect(&self, client: &Client<Self>, topic: Option<&str>, closed_at: Instant) -> bool {
         // The list of all topics could have megabytes. A refusal also shows that a broker is reachable.
         let topic = topic.unwrap_or("__consumer_offsets");
@@ -348,7 +394,10 @@ impl<T: Send + Sync> Context<T> {
         is_connected
     }
 
-    /// Returns true if the client is connected. If that is not known, asks a broker for a topic, or for all of them.
+    /// Returns true if the client is in the connected state afterwards. In any other state, this blocks while it asks a
+    /// broker for a topic, or for all of them. False does not imply an outage: the client may be new or reconnecting.
+    ///
+    /// Call it only on the thread that polls the client. `purpose` names the connection in the log.
     pub(super) fn probe(&self, client: &Client<Self>, purpose: &'static str, topic: Option<&str>) -> bool {
         let tries = {
             let mut connection = self.connection.lock();
@@ -377,7 +426,10 @@ impl<T: Send + Sync> Context<T> {
         true
     }
 
-    /// Passes the current token to a client that is never polled, and so cannot ask for it. A failure is an outage.
+    /// Passes the current token to the admin client, which is never polled, and so cannot ask for it.
+    ///
+    /// A failure is an outage, and the next success ends it. This client never probes, so it has no connection to report
+    /// as lost, and its outage means only that it lacks a token. So this bypasses `begin_outage`.
     pub(super) fn renew_token(&self, client: &Client<Self>) {
         let renewed = self.cluster.login.token().and_then(|token| set_token(client, &token));
         self.outage.send_replace(renewed.err());
@@ -412,6 +464,8 @@ impl<T: Send + Sync> ClientContext for Context<T> {
         Err("".into())
     }
 
+    /// Passes each line to the signals, and logs it. `facility` is librdkafka's tag for its subject. Warnings that are
+    /// harmless or reported elsewhere are dropped, or logged at the debug level.
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         self.signals.note(facility, text);
         let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32;

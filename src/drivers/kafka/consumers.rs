@@ -1,4 +1,4 @@
-//! Starts and stops the consumption of topics for the sources of a broker.
+//! Starts and stops the consumption of topics for the sources of a `Broker`.
 //!
 //! The state of one consumed topic is a [`Feed`]. Three kinds of threads work on it, and each serves many feeds,
 //! because hosted clusters limit connections and logins:
@@ -54,7 +54,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(6_500);
 /// The time without a retry after which a source leaves the group. A join takes some seconds.
 const LINGER: Duration = Duration::from_secs(30);
 
-/// The state that all sources of a broker share. Members, fetchers and the watcher end with their last user.
+/// The state that all sources of a `Broker` share. Members, fetchers and the watcher end with their last user.
 pub(super) struct Consumers {
     pub(super) clients: Arc<Clients>,
     pub(super) members: Members,
@@ -161,6 +161,7 @@ impl TopicConsumer {
         )))
     }
 
+    /// Commits, and ends the member. Only for its last feed.
     async fn leave(&self) -> Result<()> {
         let left = within(&SystemClock, LEAVE_TIMEOUT, async {
             // A member that ends in a rebalance never learns the new generation, which its commit would need.
@@ -304,7 +305,15 @@ impl RetryConsumer {
         Ok(())
     }
 
-    /// Joins or leaves the group, or renews the backup, as the `ends` of the topic demand. Blocks.
+    /// Joins or leaves the group, or renews the backup, as the `ends` of the topic demand. Blocks. Runs on the watcher's
+    /// thread, while a new retry of this process can call `join` at any time.
+    ///
+    /// The topic is quiet while its ends stay the same, and this process has no unfinished or uncommitted retry.
+    ///
+    /// 1. Any activity restarts the quiet time, and cancels the wait for `renew_at`.
+    /// 2. Nothing happens before `renew_at`, or while a source in the group has been quiet for less than `LINGER`.
+    /// 3. Otherwise, `back_up` decides if the group needs a member, and the source joins or leaves. A topic that has
+    ///    never had a record needs neither a backup nor a member.
     fn check(
         &self,
         inspector: Inspector<'_>,
@@ -347,6 +356,7 @@ impl RetryConsumer {
             let mut checkpoints = inspector.commits(topic, &used)?;
             checkpoints.extend(inspector.commits(&backup, &without(&used, &checkpoints))?);
             inspector.commit(&backup, &checkpoints)?;
+            // A partition whose commit is not at its end has unfinished retries, unless retention has emptied it.
             let mut open = used.clone();
             open.retain(|id| checkpoints.get(id).is_none_or(|done| done.offset() != ends[id]));
             Ok(inspector.stored(topic, &open)?.values().all(std::ops::Range::is_empty))

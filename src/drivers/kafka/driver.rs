@@ -3,6 +3,9 @@
 //! A source reads one queue, a list, or a pattern ([`SourceQueues`]). Each [`SourceQueue`] has a main topic and a retry
 //! topic. Background threads (see `consumers`) fill a [`Feed`] with the records of each topic, and commit its progress.
 //! So a fetch takes records from memory, and an ack only changes memory until the next commit.
+//!
+//! A "member" is the client that joins the consumer group for a topic. A partition's "share" is the part of the prefetch
+//! that its records may fill (see `Shares`).
 
 use std::collections::BTreeSet;
 use std::iter::{empty, once, repeat_n};
@@ -168,6 +171,8 @@ impl Driver for KafkaDriver {
             token.leave_prefetch();
         }
         self.announce_room();
+        // These actions write no record, so they only change memory. The others first store a retry, a dead letter or a
+        // deletion, and finish the offset only after that.
         let is_local = |(token, action): &(Token, Action)| {
             matches!(action, Action::Remove | Action::Requeue) && token.role() != Role::DeadLetters
         };
@@ -305,6 +310,7 @@ impl SourceQueues {
             checked = queues.treat_as_running(checked);
         }
         all_or_errors(checked)?.into_iter().try_for_each(|queue| queues.start(queue))?;
+        // The members delay their subscription while any source is opening, so this must precede the wait for the join.
         drop(opening);
         queues.is_keyed = queues.all().iter().any(|queue| queue.is_keyed);
         try_join_all(queues.all().iter().map(|queue| queue.until_joined())).await?;
@@ -385,6 +391,7 @@ impl SourceQueues {
             queue.main.feed.fault().is_some_and(|error| error.kind() == ErrorKind::NotFound)
         };
         let all = self.all();
+        // Removes the running queues from `new`. One that is no longer listed stays until its feed has found it missing.
         *self.all.lock() =
             all.iter().filter(|queue| new.remove(&queue.name) || !is_gone(queue)).cloned().collect();
 
@@ -477,7 +484,8 @@ impl CheckedQueue {
     }
 }
 
-/// Returns the number of partitions that begin at their end if they have no commit.
+/// Returns the value for `Feed::skipped_partitions`: the partition count if those without a commit begin at their end, or
+/// 0 if nothing is skipped. Warns if such partitions have old records that will be read.
 fn skipped_partitions(inspector: Inspector<'_>, topic: &Topic) -> Result<i32> {
     let partitions = inspector.partitions(topic)?;
     let commits = inspector.commits(topic, &partitions)?;
@@ -514,7 +522,7 @@ impl SourceQueue {
         &self.main.feed.destinations
     }
 
-    /// Waits until the member has joined its group. Only the first queues of a broker wait for a rebalance.
+    /// Waits until the member has joined its group. Only the first queues of a `Broker` wait for a rebalance.
     async fn until_joined(&self) -> Result<()> {
         let TopicConsumer { feed, member, .. } = &*self.main;
         member.until_joined().await?;

@@ -37,12 +37,21 @@ pub(super) use partition::{Budget, Corruption, Flow, Ownership, Partition, Polle
 ///
 /// Lock `assignment` before any other field. `is_closed` changes only under that lock, so a closed feed gets no new
 /// partition.
+///
+/// A feed can stop delivering in three independent ways:
+///
+/// - Suspended, from `suspend` until `resume`: the member may have lost its session. The partitions stay, but their
+///   deliveries are lost.
+/// - Faulty, from `fail` until `recover`: the topic or a permission is missing. No partition is added, and a missing
+///   topic also loses those that it has.
+/// - Closed, which is final: the deliveries are lost, and the partitions stay only for their last commit.
 pub(super) struct Feed {
     pub(super) topic: Topic,
     pub(super) destinations: Arc<Destinations>,
     /// The number of partitions that the topic had when its source opened. For retries, the default number.
     pub(super) partition_count: usize,
-    /// The number of partitions that begin at their end if the group has no commit.
+    /// The partitions with an id below this number begin at their end if the group has no commit. The others begin at
+    /// their start, so a partition that is added later skips nothing.
     pub(super) skipped_partitions: AtomicI32,
     /// True if a pattern has chosen the topic. Retries in it belong to the group that has it as its `retry_topic`.
     pub(super) skips_retries: AtomicBool,
@@ -282,6 +291,7 @@ impl Feed {
             return;
         }
         identity.ids.push(id);
+        // The first id that is learned is no change.
         if identity.ids.len() == 1 {
             return;
         }

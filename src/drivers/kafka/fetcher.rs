@@ -39,7 +39,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// The longest time for which a topic that has enough records holds up the other partitions.
 const BACKPRESSURE_WAIT: Duration = Duration::from_millis(100);
 
-/// The fetchers of a broker.
+/// The fetchers of a `Broker`.
 #[derive(Default)]
 pub(super) struct Fetchers(Mutex<Vec<Weak<Fetcher>>>);
 
@@ -176,6 +176,7 @@ impl Session<'_> {
             if self.topics.values().any(|served| served.recoveries != served.feed.recoveries()) {
                 return Ok(());
             }
+            // With enough records, this takes only one, so that the client's callbacks still run.
             let polled = if has_enough { self.poll(1, TICK / 10) } else { self.poll(BATCH, TICK) };
             self.distribute()?;
             // The position of this client may now be past records that it has not delivered.
@@ -199,6 +200,8 @@ impl Session<'_> {
         let end = after(SystemClock.now(), BACKPRESSURE_WAIT);
         while !full.assignment().runs_low() {
             let Some(left) = end.checked_duration_since(SystemClock.now()) else {
+                // With a single partition, waiting holds up nothing else, and saves a costly pause. Otherwise the topic
+                // is marked as slow, so that its partitions are paused at their limits instead.
                 let is_alone = self.topics.values().map(|served| served.assigned.len()).sum::<usize>() == 1;
                 full.assignment().is_slow = !is_alone;
                 return is_alone;

@@ -42,6 +42,7 @@ impl Lifecycle<'_> {
     /// topic.
     pub(super) fn managed_topics(&self, queue: &str) -> Result<Vec<(String, Role)>> {
         let mut options = SourceOptions::default();
+        // `Names::topics` accepts a name such as `dead@billing` only as its own dead-letter queue.
         if queue.contains('@') {
             options = options.with_dead_letter_queue(queue);
         } else if self.names().group.is_none() && !is_dead_letter_queue(queue) {

@@ -35,7 +35,7 @@ const CLIENT_LIFETIME: Duration = Duration::from_secs(30);
 /// The parameter with the SASL extensions. librdkafka reads it only for its own OIDC client.
 pub(super) const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
 
-/// The credentials that all clients of a broker share. No lock is held while the credentials function runs.
+/// The credentials that all clients of a `Broker` share. No lock is held while the credentials function runs.
 pub(super) struct Login {
     endpoint: Arc<Endpoint>,
     runtime: Handle,

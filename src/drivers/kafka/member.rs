@@ -3,6 +3,8 @@
 //! The state of each consumed topic is a [`Feed`]. This file decides which feeds share a member, and has the handle
 //! that sources use. The member itself runs in `session`, on three threads: one polls and another one commits, because
 //! each can block for a whole rebalance, and a third one watches the session timeout.
+//!
+//! A "static" member has a `group.instance.id`, and keeps its place in the group while its process restarts.
 
 mod session;
 
@@ -137,7 +139,7 @@ impl Drop for Opening<'_> {
 pub(super) struct Member {
     shared: Arc<Shared>,
     thread: Thread,
-    /// True if the group had already accepted a member of this broker for other topics.
+    /// True if the group had already accepted a member of this `Broker` for other topics.
     follows_another: bool,
 }
 
@@ -246,6 +248,10 @@ struct AttachedFeeds {
     attached: usize,
 }
 
+/// What a member reports to its sources. Only the polling thread changes it, and it never returns to `Joining`.
+///
+/// Each assignment sets `Joined`, even an empty one. An error sets `Failing`, which lasts until the next assignment, or
+/// until the periodic check finds the coordinator reachable again. That check does not clear a refusal.
 #[derive(Clone)]
 enum Status {
     Joining,
@@ -277,6 +283,7 @@ impl Shared {
     /// Returns an error if the session is held up by a commit that gets no reply.
     fn stalled_revocation(&self) -> Option<Error> {
         let waited = SystemClock.now().saturating_duration_since((*self.revoking_since.lock())?);
+        // Both the revocation and the commit must have waited that long.
         (waited.min(self.commits.age()) >= SILENCE_TIMEOUT).then(|| self.lost_coordinator())
     }
 

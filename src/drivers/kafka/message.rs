@@ -268,6 +268,8 @@ pub(super) struct Stored {
 pub(super) fn read(record: Packed, topic: &Topic) -> Incoming {
     let [id, _, _, owner, _, due, ..] = private_headers(&record, topic);
     let is_empty = record.value().is_none_or(<[u8]>::is_empty);
+    // A copy has a `windlass:<UUID>` key and an owner. Owners can share a retry or dead-letter topic, so each skips the
+    // copies of the others. A retry topic delivers only copies, whereas the other topics deliver foreign records, too.
     let copy = match (record.key().and_then(read_identity), owner) {
         (Some(identity), Some(owner)) if owner == topic.owner || topic.role == Role::Main => Some(identity),
         (Some(_), Some(_)) => return Incoming::NotOurs,

@@ -143,6 +143,8 @@ impl Names {
 
     /// Returns the topics behind the name of a single queue.
     pub(super) fn topics(&self, queue: &str, options: &SourceOptions) -> Result<Topics> {
+        // `dead@billing` is accepted only if the options make it its own dead-letter queue. Otherwise it fails below, as
+        // an invalid topic name.
         if let Some((topic, group)) =
             queue.split_once('@').filter(|_| options.dead_letters_of(queue) == queue)
         {

@@ -38,7 +38,7 @@ const REBALANCE_MARGIN: Duration = Duration::from_secs(5);
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 const COMMIT_INTERVALS: &str = "a number of milliseconds from 1 to 3600000";
 
-/// The default limit for the members of one broker in a group. Each has its own threads and two connections.
+/// The default limit for the members of one `Broker` in a group. Each has its own threads and two connections.
 const MAX_MEMBERS: usize = 16;
 
 /// The time after which an unchanged offset is committed again. A broker can expire offsets after one minute.
@@ -195,6 +195,7 @@ impl Options {
         client.set("topic.metadata.propagation.max.ms", "3000");
         let sasl = take_security(endpoint, &mut client)?;
         take_client_settings(&mut endpoint.url, &mut client)?;
+        // librdkafka refuses a maximum below `reconnect.backoff.ms`, so this default could clash with the user's value.
         if client.get("reconnect.backoff.ms").is_none() {
             add_defaults(&mut client, [("reconnect.backoff.max.ms", "2000")]);
         }
@@ -243,6 +244,7 @@ impl Options {
         let mut config = self.copier();
         add_defaults(&mut config, [(SOCKET_TIMEOUT_MS, &SILENCE_TIMEOUT.as_millis().to_string())]);
         config.set("message.timeout.ms", REQUEST_TIMEOUT.as_millis().to_string());
+        // `acks=2` is invalid on purpose: it is the reason for the refusal (see `checks::probe_write_permission`).
         config.set("acks", "2").set("enable.idempotence", "false").remove("enable.gapless.guarantee");
         config
     }
@@ -478,6 +480,7 @@ fn take_client_settings(url: &mut Url, config: &mut ClientConfig) -> Result<()> 
         return Err(invalid(format!("the parameter `{name}` cannot be set; {fix}")));
     }
     for (name, value) in FIXED {
+        // The user may repeat a fixed value, also in its numeric form.
         let number = if value == "all" { "-1" } else { "0" };
         if url.take(name).is_some_and(|chosen| !chosen.eq_ignore_ascii_case(value) && chosen != number) {
             return Err(wrong_value(

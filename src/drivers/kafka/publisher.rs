@@ -164,6 +164,8 @@ impl Producer {
         let send = |(connection, topic_state, partitions): (Arc<Connection>, Arc<TopicState>, _), place| async move {
             let partition = choose(partitions);
             let mut sent = Ok(());
+            // Taking `WINDOW / records` permits leaves room for `records` such tries at once. So the last try has the
+            // topic to itself, and only then is a refusal certain to be about this record.
             for records in IN_FLIGHT {
                 let _share = topic_state.in_flight.acquire_many(WINDOW / records).await;
                 sent = connection.send(request, partition, record, &place, is_urgent).await;

@@ -4,6 +4,8 @@
 //! their heartbeats. A fetcher takes the truncations before it passes on the records that it has polled, because it
 //! could otherwise skip records. The texts are no stable API, so tests on real brokers show that each line still has
 //! its form.
+//!
+//! A member is the client that joins a consumer group, and a fetcher is the one that reads the records (see `consumers`).
 
 use std::mem::take;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

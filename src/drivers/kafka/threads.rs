@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// The longest time for which a thread waits before it checks its stop signal.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 
-/// The owner of all threads of a broker.
+/// The owner of all threads of a `Broker`.
 #[derive(Default)]
 pub(super) struct Threads {
     tracker: TaskTracker,

@@ -44,6 +44,7 @@ pub(super) fn advise(text: &str) -> Option<&'static str> {
         (scheme, Some(_)) if scheme.starts_with("postgresql+") => Some(POSTGRES_SCHEME),
         ("arn", None) if rest.split(':').nth(1) == Some("sqs") => Some(SQS),
         _ if values(&text, "endpoint").any(|value| value.starts_with("sb://")) => Some(EVENT_HUBS),
+        // Any other URL only has an unknown scheme. With a `=` before it, the `://` is inside a connection string.
         (_, Some(_)) if !scheme.contains('=') => None,
         _ if has_options_after_host(&text) => Some(REDIS),
         _ if ["host", "server", "dbname"].iter().any(|name| values(&text, name).next().is_some()) => {

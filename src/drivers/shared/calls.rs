@@ -1,4 +1,5 @@
-//! Passes each reply to the call that waits for it.
+//! Passes each reply to the call that waits for it. A "call" is one `Broker::request`, and its reply is the message with
+//! its correlation id.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Once};

@@ -16,6 +16,9 @@
 //!
 //! Retries stay in the queue. Dead letters go to [`Ownership::dead_letter_queue`], an ordinary queue that outlives the
 //! owner. The first dead letter creates it.
+//!
+//! A source's "heartbeat" is the task that renews its lease. A "loss" is a renewal that finds the queue gone or in other
+//! hands, after which the heartbeat creates it again. A "sweep" deletes the expired queues of all owners.
 
 mod driver;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
@@ -256,6 +259,10 @@ struct Term {
     phase: Phase,
 }
 
+/// The progress of a term. It starts as `Acquiring`, and each successful acquisition or renewal sets `HeldUntil`.
+///
+/// If that time passes, the phase stays, and the next renewal decides if the queue is lost. A loss begins a new term, in
+/// `Acquiring`. `Released` is final. It follows a release, or a first acquisition that the broker has refused.
 #[derive(Clone, Copy, PartialEq)]
 enum Phase {
     /// The broker may or may not have created the queue.

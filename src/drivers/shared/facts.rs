@@ -35,7 +35,7 @@ pub(crate) enum Routing {
     Subjects,
 }
 
-/// The queues whose retries pass wait queues.
+/// The queues whose retries spend their delay in a separate "wait queue", as on RabbitMQ.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitQueues {
     None,

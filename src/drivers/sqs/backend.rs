@@ -82,6 +82,7 @@ impl Backend for SqsBackend {
         View { queue, options }: View<'a>,
     ) -> BoxFuture<'a, Result<Arc<dyn MessageSource>>> {
         Box::pin(async move {
+            // A redrive or a purge opens a queue as its own dead-letter queue.
             let is_tool = options.dead_letter_queue.as_deref() == Some(queue);
             let open = || async {
                 let queue = Queue::find(&self.connection, "open", queue).await?;

@@ -1,4 +1,7 @@
 //! Reads the settings of a queue, when a source opens and while it runs, and finds what puts its messages at risk.
+//!
+//! The checks also choose the "targets": the queue that gets the dead letters, and a second one to fall back on (see
+//! `targets`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -75,6 +78,7 @@ impl Checks {
 
     /// Notes whether the first target has stored a dead letter.
     pub(super) fn note_dead_letter(&self, is_stored: bool) {
+        // A success with a target that counts as missing, or a failure with one that does not, contradicts the snapshot.
         self.has_stale_targets.fetch_or(is_stored == self.snapshot().targets.is_missing, Relaxed);
         if is_stored {
             self.uses_second_target.store(false, Relaxed);
@@ -117,6 +121,7 @@ impl Checks {
             check_browsing(queue, &snapshot.settings.policy)?;
         }
         let mut findings = Findings::default();
+        // A source that reads a dead-letter queue has no other queue for its dead letters.
         if self.options.dead_letters_of(&queue.text) != queue.text {
             self.check_dead_letters(&snapshot, is_first, &mut findings)?;
         }
@@ -179,6 +184,7 @@ impl Checks {
             );
             findings.warn("retention", text);
         }
+        // SQS holds messages back only if it counts some as ready, and yet the last receive has found none.
         if *ready == 0 || !self.was_empty.load(Relaxed) {
             return;
         }

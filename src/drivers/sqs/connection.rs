@@ -66,6 +66,7 @@ pub(super) struct Connection {
     urls: Mutex<HashMap<String, String>>,
     /// The times at which this broker has created queues, by their names in SQS.
     created: Mutex<HashMap<String, Instant>>,
+    /// True once any request has had a definite result, even a refusal. This ends the retries of `at_startup`.
     has_replied: AtomicBool,
 }
 
@@ -192,6 +193,8 @@ impl Connection {
         E: ProvideErrorMetadata + StdError + Send + Sync + 'static,
         F: Future<Output = Result<T, SdkError<E>>>,
     {
+        // `unknown` is the error of an earlier try that may have stored the message. It replaces any later error, which
+        // would tell the caller that nothing was stored.
         let (mut number, mut unknown) = (1, None);
         loop {
             let session = self.session(self.region_of(queue)).await;
@@ -204,6 +207,7 @@ impl Connection {
             session.note(&self.dialer, result.as_ref().err(), is_only_try || number > 1);
             self.has_replied.fetch_or(!result.as_ref().is_err_and(is_unknown), Ordering::Relaxed);
             let Err(error) = result else { return result };
+            // These tries do not count. `PROPAGATION_TIME` limits them.
             if error.kind() == ErrorKind::NotFound && self.is_new(queue) {
                 SystemClock.sleep(PROPAGATION_PAUSE).await;
                 continue;
@@ -211,6 +215,7 @@ impl Connection {
             if matches!(effect, Effect::Stores(_)) && is_unknown(&error) && !is_unsent(&error) {
                 unknown = Some(error.clone());
             }
+            // `note` has given up this session, so the next try reads the credentials again.
             let renews_login = error.kind() == ErrorKind::Unauthorized && session.has_login;
             if is_only_try || number == TRIES || !(is_retryable(&error) || renews_login) {
                 return Err(unknown.unwrap_or(error));

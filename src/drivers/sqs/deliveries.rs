@@ -5,6 +5,10 @@
 //! only after SQS has confirmed that, so a failure in between duplicates the message instead of losing it. A requeue or
 //! a retry does the same with a copy in its own queue if the message must carry new headers, or needs a new receive
 //! count.
+//!
+//! A queue's redrive policy makes SQS itself move a message to a dead-letter queue after `maxReceiveCount` receives,
+//! whether or not they were failed attempts. A "refused" dead letter is one that its dead-letter queue did not accept.
+//! The engine passes it back as a retry, which `DeadLetter::pending` recognizes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -219,6 +223,7 @@ impl Deliveries {
             }
         }
         let (deleted, changed) = futures::join!(self.delete(deletes), self.change(changes));
+        // The entry of a batch has no HTTP status, so this uses the one that a single request would get.
         let refused = |failed: &BatchResultErrorEntry| {
             let status = if failed.sender_fault { 400 } else { 500 };
             of_reply("settle", &self.queue.name().native(), status, Some(&failed.code), failed.message())
@@ -297,6 +302,7 @@ impl Deliveries {
     /// Returns the copy that returns to the queue in place of a message.
     fn replacement(&self, token: &Token, action: &Action) -> Option<Message> {
         let known = self.checks.snapshot();
+        // The second value is the message if this was its last delivery before the redrive policy moves it.
         match (action, token.message.as_ref().filter(|_| known.settings.policy.moves_after(token.receives))) {
             // A copy would lose its place in the group.
             _ if self.queue.name().is_fifo() => None,
@@ -380,6 +386,7 @@ pub(super) struct Receiver {
 
 impl Receiver {
     fn new(queue: &Queue, lease: Duration, options: &SourceOptions) -> Self {
+        // True if this queue is itself a dead-letter queue.
         let is_dead = options.dead_letters_of(&queue.text) == queue.text;
         Self {
             lease,

@@ -163,6 +163,13 @@ struct LongPoll {
 }
 
 /// The state that a source shares with its long poll. At most one request runs at a time.
+///
+/// - Idle: `is_running` is false, and `arrived` is empty. A fetch sends its own request, and `wait` starts a long poll.
+/// - Running: a fetch returns nothing at once, and `wait` waits for the reply.
+/// - Arrived: the request has ended with messages. The next fetch takes them. They are requeued if the source stops, or
+///   if no fetch comes within a quarter of the lease. Either way, the state is idle again.
+///
+/// After a failed request, the state is idle, but `has_failed` keeps `wait` from starting another before the next fetch.
 #[derive(Default)]
 struct State {
     is_running: bool,

@@ -34,6 +34,7 @@ pub(super) async fn receive_sorted(
     let end = SystemClock.now() + MAX_TIME.min(deliveries.receiver.lease / 2);
     let (mut all, mut bytes, mut result) = (Vec::new(), 0, Ok(()));
     loop {
+        // Each round asks for as many messages as have arrived so far, so a short queue needs few requests.
         let wanted = (max - all.len()).min(all.len().clamp(BATCH, MAX_RECEIVES * BATCH));
         let receives = (0..wanted).step_by(BATCH).map(|asked| receive(deliveries, wanted - asked));
         let mut are_all_busy = true;

@@ -197,6 +197,7 @@ pub(super) fn attributes(message: &Message, mut native: Attributes) -> Result<At
     // SQS refuses empty attributes. Without this one, the message gets a new id.
     let id = Some(message.id().to_owned()).filter(|id| !id.is_empty());
     let mut json = properties(message, &native)?;
+    // With room for only one more attribute, the id travels inside the properties.
     if let Some(id) = id.clone().filter(|_| json.is_some() && native.len() + 1 == MAX_ATTRIBUTES) {
         json = properties(&message.clone().with_header(ID, id), &native)?;
     }
@@ -389,6 +390,10 @@ fn is_own(name: &str) -> bool {
 /// Returns the forms of a copy, from the most complete to the shortest.
 ///
 /// `needs_origin` is true for a dead letter whose queue does not show where it belongs.
+///
+/// The forms give up, in this order: the detail of the dead-letter record, an id that SQS has assigned, the kind of the
+/// error, the whole record with the count of earlier deliveries, and finally any id. If the producer has used all
+/// attributes, the forms with a record are left out, unless the copy `needs_origin`.
 pub(super) fn forms(message: &Message, needs_origin: bool) -> Result<Vec<Form>> {
     let sent = message.metadata::<Properties>();
     let mut native = Attributes::new();

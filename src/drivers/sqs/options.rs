@@ -182,12 +182,14 @@ pub(super) fn address(endpoint: &mut Endpoint) -> Result<Option<String>> {
     {
         return Err(wrong_value("endpoint", "a URL that starts with `http://` or `https://`"));
     }
+    // `written_hosts` is the region in the URL. `hosts` differs from it only if the setting `host` or `port` is set.
     let mut host = match &url.hosts[..] {
         hosts if hosts == url.written_hosts => return Ok(text),
         [host] => host.clone(),
         _ => return Err(invalid("SQS does not support multiple hosts; set `host` to a single name")),
     };
     let base = given.as_ref().and_then(|given| given.hosts.first());
+    // With only a port set, the name is empty or still the region, so the host comes from `endpoint`.
     if host.name.is_empty() || url.written_hosts.iter().any(|region| region.name == host.name) {
         host.name = base
             .ok_or_else(|| invalid("a port is set without a host; set `host` or `endpoint`"))?

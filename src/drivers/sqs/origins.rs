@@ -50,6 +50,8 @@ impl Origins {
             system(received, System::DeadLetterQueueSourceArn).map(|arn| queue.name().sibling(arn));
         if let Some(letter) = DeadLetter::of(&message) {
             let origin = queue.sibling(&letter.queue).unwrap_or_else(|| letter.queue.clone());
+            // If a redrive policy has moved the message from another queue than its record names, the record is outdated,
+            // and is replaced below. Otherwise it stays, with its queue in the form of this one's name.
             match &moved_from {
                 Some(source) if *source != origin => {}
                 _ if origin == letter.queue => return message,

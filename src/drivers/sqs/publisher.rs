@@ -132,6 +132,7 @@ impl Publisher {
         let body = message::body(message);
         let mut outgoing =
             Outgoing { delay, ..self.outgoing(queue, body, message, Attributes::new(), is_dead)? };
+        // `outgoing` ignores an invalid group header. For a new message, the first call below turns it into an error.
         if is_fifo && !message.is_copy() {
             identifier(message, GROUP)?;
             match identifier(message, DEDUPLICATION)? {
@@ -210,6 +211,7 @@ impl Publisher {
                 Outgoing { delay, ..self.outgoing(queue, body.clone(), &form, native, is_dead)? };
             outgoing.deduplication = deduplication.clone().or(outgoing.deduplication);
             let bytes = outgoing.bytes();
+            // A form that is no shorter than a refused one would be refused, too.
             if bytes < refused_bytes {
                 match batchers.send(queue, outgoing).await {
                     Err(error) if may_be_too_long(&error) => (refusal, refused_bytes) = (error, bytes),
@@ -231,6 +233,8 @@ impl Publisher {
         is_dead: bool,
     ) -> Result<Outgoing> {
         let (sent, is_fifo) = (message.metadata::<Properties>(), Name::new(queue).is_fifo());
+        // A "foreign" group is one that another program has set. Its copy stays in that group, even as a dead letter. On
+        // a FIFO queue, the header is then removed, so that the group still counts as foreign when the copy is received.
         let foreign_group = sent.and_then(|sent| sent.group.clone()).filter(|_| message.is_copy());
         let mut message = message.clone();
         if is_fifo && let Some(group) = group_for_key(&message) {

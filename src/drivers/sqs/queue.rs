@@ -193,6 +193,7 @@ async fn create_by(connection: &Connection, queue: &str, end: Instant) -> Result
 /// Sends `CreateQueue`, and waits until the queue can be used.
 async fn request_creation(connection: &Connection, queue: &str, end: Instant) -> Result<()> {
     let name = Name::new(queue);
+    // Returns true once the queue exists, and false while the name of a deleted queue is still blocked.
     let create = || {
         connection.call(CREATE, queue, Effect::Idempotent, |client| {
             let request = client.create_queue().queue_name(name.native());

@@ -51,6 +51,7 @@ impl Targets {
         if may_create && needs_default && exists == Some(false) {
             exists = Some(try_to_create(queue, &first).await?);
         }
+        // If the policy cannot be read, one is assumed unless `first` is known to exist.
         let relies_on_policy =
             matches!((policy, exists), (Policy::Moves { .. }, _) | (Policy::Unknown, None | Some(false)));
         Ok(Self { first, second, relies_on_policy, is_missing: exists == Some(false) })

@@ -1,4 +1,4 @@
-//! The background thread that periodically checks the topics of all sources of a broker.
+//! The background thread that periodically checks the topics of all sources of a `Broker`.
 //!
 //! It finds out which topic an error of a shared client is about, finds stalled partitions, rechecks corrupt batches,
 //! and tells each [`RetryConsumer`] the end offsets of its topic. The results go to the [`Feed`], the state of a
@@ -48,7 +48,7 @@ struct Watched {
 }
 
 impl Watcher {
-    /// Returns the watcher of a broker, and starts it if necessary.
+    /// Returns the watcher of a `Broker`, and starts it if necessary.
     pub(super) fn get(Consumers { clients, watcher, .. }: &Consumers) -> Result<Arc<Self>> {
         let mut slot = watcher.lock();
         if let Some(watcher) = slot.upgrade().filter(|watcher| !watcher.thread.has_ended()) {

@@ -30,7 +30,8 @@ const BACKLOG: usize = 32 << 10;
 #[derive(Default)]
 pub(in crate::drivers::kafka) struct Assignment {
     pub(in crate::drivers::kafka) partitions: ByPartition<Partition>,
-    /// True if the fetcher has waited in vain since the topic last ran out of records.
+    /// True if the fetcher's wait for this topic to run low has timed out since the topic last ran out of records. The
+    /// fetcher then no longer waits for it, and relies on pauses.
     pub(in crate::drivers::kafka) is_slow: bool,
     /// Rotates the partition that is served first.
     turn: usize,
@@ -58,6 +59,7 @@ impl Assignment {
         self.turn = (self.turn + 1) % available.len();
         available.rotate_left(self.turn);
         while let Some(partition) = available.pop() {
+            // An equal part of what is left, so that later partitions get what earlier ones have not used.
             let count = budget.records.div_ceil(available.len() + 1);
             must_commit |= match &mut shares {
                 Some(shares) => take_share(partition, count, shares, budget, tokens),
@@ -100,6 +102,7 @@ impl Assignment {
                 Flow::Running => (OVERFLOW, OVERFLOW),
                 Flow::Paused => (FULL_PARTITION / 2, FULL_TOPIC / 2),
             };
+            // The topic's limit pauses only busy partitions, so that one with few records keeps getting them.
             partition.is_busy = partition.is_busy && has_supply || partition.available_bytes() >= BACKLOG;
             // One large record that waits for its delay does not stop its partition.
             let is_full = partition.bytes() >= own_limit && partition.len() > 1

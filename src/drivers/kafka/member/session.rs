@@ -95,6 +95,7 @@ impl From<Error> for Exit {
 
 /// Keeps a consumer in the group until `stop`.
 pub(super) fn run(clients: &Arc<Clients>, shared: &Arc<Shared>, stop: &CancellationToken) {
+    // `refusals` counts the strategies that the group has refused. That is a failure only once it has refused them all.
     let (mut refusals, mut orphans) = (0, Orphans::default());
     let mut request_timeout = clients.cluster.options.first_request_timeout();
     while !stop.is_cancelled() {
@@ -199,6 +200,7 @@ fn leave(consumer: &Consumer, must_leave: bool) {
     let context = consumer.context();
     let (options, group) = (&context.cluster.options, &context.inner);
     let has_partitions = || !group.owned.lock().is_empty();
+    // Dropping is enough for a member with partitions or with the new protocol. A static member keeps its place.
     if !must_leave
         && (has_partitions() || options.is_static(&group.shared.first) || !options.has_classic_protocol())
     {
@@ -313,6 +315,7 @@ impl Session<'_> {
     /// Subscribes to the topics of the open feeds, once no further source seems to follow.
     fn update_subscription(&mut self) -> Result<()> {
         let (mut attached_feeds, now) = (self.shared.attached_feeds.lock(), SystemClock.now());
+        // A closed feed stays while it is subscribed or has partitions, because their revocation makes its last commit.
         attached_feeds.feeds.retain(|feed| {
             let topic = &feed.topic.name;
             !feed.is_closed()
@@ -327,6 +330,8 @@ impl Session<'_> {
             self.outdated_since = None;
             return Ok(());
         }
+        // Each change costs a rebalance. So it waits for the sources that are opening, and for a moment after the last
+        // feed came or went. The first subscription skips that moment.
         let others_follow = self.shared.opening.load(SeqCst) > 0
             || !self.subscribed.is_empty() && now < after(attached_feeds.changed_at, SUBSCRIBE_DELAY);
         if others_follow && now < after(*self.outdated_since.get_or_insert(now), SUBSCRIBE_DELAY_MAX) {
@@ -343,6 +348,7 @@ impl Session<'_> {
     /// Adds the partitions of this member that their feeds do not have yet. After a failure, the next periodic check
     /// tries again.
     fn load_partitions(&mut self) {
+        // The watchdog has suspended the feeds, and the partitions may have another owner by now.
         if self.shared.is_expired.load(SeqCst) {
             return;
         }
@@ -359,6 +365,7 @@ impl Session<'_> {
             let is_outage = matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected);
             feed.needs_check.fetch_or(!is_outage, SeqCst);
             failure = Some((feed.topic.name.clone(), missing, error));
+            // The other topics would only wait for their timeouts, too.
             if is_outage {
                 break;
             }
@@ -476,6 +483,16 @@ impl Session<'_> {
 }
 
 /// The state that the callbacks of a consumer need.
+///
+/// The committer thread shares the `committer` lock. Only the polling thread changes the other fields, in these steps:
+///
+/// 1. Joining: `spare_from` is set, and `owned` is empty.
+/// 2. `assign` adds to `owned`, clears `spare_from` and `lost_at`, and sets `is_assigned`. The poll loop clears that
+///    flag, and loads the partitions into their feeds.
+/// 3. `revoke` removes partitions from their feeds and from `owned`. If the group has dropped the member, it also sets
+///    `lost_at` and `spare_from`, and the member is joining again. Steps 2 and 3 repeat with each rebalance.
+/// 4. Closing: `is_closing` is set. With a cooperative strategy, the next callback gives up all partitions and sets
+///    `is_released`, after which callbacks do nothing.
 struct Group {
     clients: Arc<Clients>,
     shared: Arc<Shared>,
@@ -600,6 +617,8 @@ impl Group {
         owned.retain(|_, partitions| !partitions.is_empty());
     }
 
+    /// Blocks while `run` reports a running handler, for up to `limit`. Stops early if the member is stopping, or if the
+    /// group has already taken the partitions.
     fn wait_for_handlers(
         &self,
         consumer: &Consumer,

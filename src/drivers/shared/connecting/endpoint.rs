@@ -66,6 +66,8 @@ impl Endpoint {
         }
         url.parameters.retain(|(name, _)| !is_overridden(name, &settings));
         override_hosts(&mut url.hosts, settings.host.as_deref(), settings.port)?;
+        // A password file wins over a password, but the settings win over the URL. So the setting `password` also
+        // overrides the URL's `password_file`.
         let password_file =
             settings.password_file.or(of_url.password_file.filter(|_| settings.password.is_none()));
         if let Some(database) = settings.database {

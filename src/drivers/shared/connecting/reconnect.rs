@@ -29,6 +29,8 @@ pub(crate) struct Reconnecting<L> {
     state: Mutex<State<L>>,
 }
 
+/// `Attempted` covers an attempt that is running, has failed, or has produced a link; `outcome` tells which. The next
+/// `get` replaces it unless it is running or its link is usable. `release` returns to `Unused`, and `Closed` is final.
 enum State<L> {
     Unused,
     Attempted { outcome: Outcome<L>, _task: AbortOnDropHandle<()> },
@@ -84,6 +86,7 @@ impl<L: Link> Reconnecting<L> {
     /// Joins the current attempt, or starts another one.
     fn attempt(&self) -> Result<Outcome<L>> {
         let mut state = self.lock();
+        // `has_changed` fails once the sender is gone, so a task that has panicked or was cancelled does not count.
         let is_running = |outcome: &Outcome<L>| outcome.has_changed().is_ok() && outcome.borrow().is_none();
         match &*state {
             State::Closed => Err(Error::new(ErrorKind::Closed, "connect")),

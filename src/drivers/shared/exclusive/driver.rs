@@ -1,4 +1,7 @@
 //! Lets an ordinary driver work only while its source owns the queue.
+//!
+//! A "term" is one unbroken period of ownership (see `Term`). If the queue expires or is deleted, it is created again
+//! under the same name, in a new term. Each token has the number of its term, and is stale in any other.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -89,6 +92,7 @@ impl<R: Registry, D: Driver> Driver for ExclusiveDriver<R, D> {
             let own = |(message, token)| (self.with_route(message), (token, term.number));
             return Ok(fetched.into_iter().map(own).collect());
         }
+        // The queue was lost before or during the fetch, so these messages may belong to its next owner.
         let foreign = Vec::from_iter(fetched.into_iter().map(|(_, token)| (token, Action::Requeue)));
         let requeued = self.inner.settle(&foreign).await;
         heartbeat.refresh().await?;

@@ -2,6 +2,7 @@
 
 use crate::broker::backend::{Emptying, LiveFacts, RetryPlace};
 
+/// PostgreSQL and SQLite.
 pub(super) const TABLES: LiveFacts = LiveFacts { has_dead_letters_in_place: true, ..LiveFacts::ALL };
 
 pub(super) const REDIS: LiveFacts =

@@ -1,4 +1,7 @@
-//! The names, subjects and windows that NATS refuses.
+//! Maps a queue to its NATS stream and subject, and refuses the names, subjects and deduplication windows that NATS does
+//! not allow.
+//!
+//! The NATS driver uses this mapping. Existing servers have these names, so changing it would strand their messages.
 
 use std::time::Duration;
 

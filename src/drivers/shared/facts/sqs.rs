@@ -1,4 +1,7 @@
-//! The names, delays, windows and sizes that SQS refuses.
+//! The names, delays, deduplication windows and sizes that SQS refuses.
+//!
+//! These checks are also built without the feature `sqs`, for the memory broker. So `native` repeats the mapping of
+//! `sqs::names`, and the two must agree.
 
 use std::time::Duration;
 
@@ -44,6 +47,7 @@ pub(super) fn check_name(operation: &'static str, queue: &str) -> Result<()> {
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text))
 }
 
+/// Refuses `orders-dlq`, which windlass calls `orders.dlq`, and a name that leaves no room for the dead-letter suffix.
 pub(super) fn check_new_name(operation: &'static str, queue: &str) -> Result<()> {
     let (start, end) = native(queue);
     let Some(origin) = start.strip_suffix(DEAD).filter(|_| origin_of(queue).is_none()) else {
@@ -99,6 +103,7 @@ pub(super) fn check_size(message: &Message) -> Result<()> {
         let headers = headers.map(|(name, value)| name.len() + value.as_bytes().map_or(0, <[u8]>::len));
         bytes += message.id().len() + headers.sum::<usize>();
     }
+    // A body that is not UTF-8 is sent in Base64. It is scanned only if that growth could exceed the limit.
     let growth = message.body().len() / 3;
     if bytes + growth > MAX_BYTES && str::from_utf8(message.body()).is_err() {
         bytes += growth;

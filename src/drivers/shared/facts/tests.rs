@@ -1,4 +1,4 @@
-//! Holds the table of abilities in the manual against the facts. The shared cases hold the facts against real servers.
+//! Compares the manual's table of abilities with the facts. The shared test cases compare the facts with real servers.
 
 use std::time::Duration;
 

@@ -2,6 +2,11 @@
 //!
 //! The timeouts and the errors are those of a [`Window`](super::window::Window), which drivers use that pipeline
 //! single messages.
+//!
+//! A publish adds its message to the backlog, and waits. One task takes the batches that are due, sends them through the
+//! driver's `BatchSink`, and replies to the callers. A caller enforces its own timeout while its message is in the
+//! backlog, and the task does so from then on. A "link" is the sink's connection. A "group" is a set of messages that
+//! must keep their order, such as a message group of an SQS FIFO queue.
 
 mod backlog;
 #[cfg(test)]
@@ -198,6 +203,7 @@ impl<O: BatchSink> Shared<O> {
                 }
             }
         };
+        // Callers time out from the front, so the first `late` results have no caller left.
         let late = items.len() - callers.len();
         items.append(&mut withdrawn);
         self.lock().finish(&items, results.iter().any(Result::is_ok), sent_at, SystemClock.now());
@@ -253,6 +259,7 @@ impl<O: BatchSink> Shared<O> {
                 {
                     let (first, second) = items.split_at(items.len() / 2);
                     let (first, second) = (self.send_apart(link, first), self.send_apart(link, second));
+                    // Concurrent halves could reorder a group.
                     let has_order = items.iter().any(|item| item.group().is_some());
                     let halves =
                         if has_order { (first.await, second.await) } else { join(first, second).await };

@@ -1,7 +1,7 @@
 //! Holds publishes back while there is no connection, and then lets them through in their order.
 //!
 //! A waiting publish is the future of its caller, so no message is buffered here, and dropping the future withdraws it.
-//! Only the first publish of a line tries to connect.
+//! Publishes to one destination form a "line", and only the first of them tries to connect.
 
 #[cfg(test)]
 mod tests;
@@ -72,6 +72,8 @@ impl Gate {
     ) -> Result<(P, Turn<'a>)> {
         let waits = route.on_outage == OnOutage::Wait;
         let is_next = || self.line.is_next(route.line, arrival.ticket);
+        // The fast path skips the line. It is for a publish that must not wait, and for one that has a connection and
+        // would overtake no other.
         if !waits || is_next() && (route.is_connected)() {
             match until(end, pin!(prepare())).await.ok_or_else(|| self.timed_out(arrival))? {
                 Ok(prepared) if !waits || is_next() => return Ok((prepared, Turn(None))),

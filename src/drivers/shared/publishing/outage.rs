@@ -19,6 +19,7 @@ pub(super) fn is_outage(error: &Error) -> bool {
         ErrorKind::Refused | ErrorKind::Other => is_from_connecting(error),
         _ => false,
     };
+    // A wrong password or certificate can count as transient, but it lasts until an operator repairs it.
     is_about_connection && error.is_transient() && !error.needs_repair()
 }
 

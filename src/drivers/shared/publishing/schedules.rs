@@ -1,7 +1,9 @@
 //! Stores the first start of a schedule as one number, which fits where a broker keeps its deduplication keys.
 //!
-//! The number is the end of such a key's window, in milliseconds: a century after the start, rounded up to a second. Its last
-//! three digits are the checksum of the times. If they differ, a driver replaces the number in the same atomic step.
+//! The number takes the place of such a key's expiry, in milliseconds since the Unix epoch. It is a century after the
+//! start, rounded up to a second, so that the key never expires. Its last three digits are `RegisterSchedule::checksum`,
+//! which covers the schedule's expression and time zone. A driver keeps a stored number with the same checksum, and
+//! otherwise replaces it, in one atomic step. This is a stored format.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -45,6 +45,8 @@ impl Orphans {
                 // The fetcher and the watcher report faults.
                 Err(error) => {
                     tracing::debug!(target: LOG, error = %Escaped(Chain(&error)), "cannot look for new partitions");
+                    // Without a fault of this topic, the cause is probably an outage, which would hold up each further
+                    // one.
                     if error.is_transient() && feed.fault().is_none() {
                         break;
                     }

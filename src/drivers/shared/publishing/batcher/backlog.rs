@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::clock::after;
 
-/// The number of messages among which a batch looks for those of free groups.
+/// The number of waiting messages among which a batch looks for those whose group is not in flight.
 const LOOKAHEAD: usize = 2_000;
 
 /// A message that waits for a batch.
@@ -14,7 +14,8 @@ pub(crate) trait Item: Send + Sync + 'static {
     /// Returns its share of [`Limits::bytes`].
     fn bytes(&self) -> usize;
 
-    /// Returns the group whose order holds only if it is in one batch at a time.
+    /// Returns the group within which the message must keep its order, if any. At most one batch in flight has messages
+    /// of a group.
     fn group(&self) -> Option<&str> {
         None
     }
@@ -56,12 +57,15 @@ pub(super) struct Backlog<I, C> {
     timeout: Duration,
     /// The number of messages in flight from which no batch starts. It keeps them within their timeout.
     capacity: usize,
+    /// The number of messages in flight.
     unconfirmed: usize,
     waiting: BTreeMap<Ticket, Entry<I, C>>,
     waiting_bytes: usize,
     next_ticket: Ticket,
+    /// The number of batches in flight.
     in_flight: usize,
     groups_in_flight: HashSet<String>,
+    /// The time at which a batch last stored a message.
     confirmed_at: Instant,
     has_task: bool,
 }
@@ -175,6 +179,7 @@ impl<I: Item, C> Backlog<I, C> {
             }
             tickets.push(*ticket);
         }
+        // `may_send` counts all waiting messages. Without the late ones and those of busy groups, too few may be left.
         if !self.may_send() || tickets.len() < self.threshold() && bytes < self.limits.bytes {
             return None;
         }
@@ -192,6 +197,9 @@ impl<I: Item, C> Backlog<I, C> {
     }
 
     /// Ends a batch, and adapts the capacity to the time that it took.
+    ///
+    /// A slow batch lowers the capacity. A fast one raises it, but only if it stored a message, and if the load fills at
+    /// least half of the capacity.
     pub(super) fn finish(&mut self, items: &[I], is_confirmed: bool, sent_at: Instant, now: Instant) {
         self.in_flight -= 1;
         for group in items.iter().filter_map(Item::group) {
