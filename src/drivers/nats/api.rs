@@ -352,6 +352,7 @@ impl Api<'_> {
         let is_idempotent = [".INFO.", ".LIST.", ".GET.", ".NAMES.", "STREAM.UPDATE."]
             .iter()
             .any(|verb| endpoint.contains(verb));
+        // Only a server with peers drops requests during an election. The last two endpoints have no dot after their verb.
         let may_repeat = self.session.has_peers()
             && (is_idempotent || ["STREAM.NAMES", "STREAM.LIST"].contains(&&*endpoint));
         // Earlier requests stay open, because their replies may only be slow.
@@ -378,6 +379,7 @@ impl Api<'_> {
         if Refusal::is(&error, &[Refusal::UNAVAILABLE]) {
             self.session.try_another_server();
         }
+        // "No responders" is the only `NotFound` without a source. One from JetStream has its `Refusal`.
         if error.kind() != ErrorKind::NotFound || error.source().is_some() {
             return error;
         }

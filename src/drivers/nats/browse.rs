@@ -3,6 +3,9 @@
 //! Messages are read from the stream by sequence, so no consumer moves and no attempt is counted. The server does not
 //! list unacked messages, so [`Unacked`] infers their state. A queue on a shared stream also has a redrive queue (see
 //! [`redrive_queue`]), whose messages are counted and listed with it.
+//!
+//! Changes act on the stream itself: they delete messages, or end their delays. So only a stream without other readers
+//! allows them (see `storage_key`). A *schedule* is a delayed message, which waits on a subject of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -107,6 +110,8 @@ async fn count_undelivered(api: Api<'_>, Queue { stream, consumer }: &Queue) -> 
     if consumer.num_pending >= at_most {
         return Ok(consumer.num_pending);
     }
+    // A second count, from the stream. In one of windlass, the subject has only the unacked and the undelivered messages.
+    // A consumer without filters gets every later message. For any other, its own count has to do.
     let stored = match checks::filters(&consumer.config)[..] {
         [subject] if stream.is_own() && subject == names::subject(&stream.name) => {
             api.count_messages(&stream.name, subject).await?.saturating_sub(consumer.num_ack_pending)
@@ -144,6 +149,8 @@ pub(super) async fn scan(api: Api<'_>, names: &Names, mut visitor: Visitor<'_>) 
         let reader = Reader { api, names, main: &main, queue };
         let delivered = queue.consumer.delivered.stream_seq;
         let unacked_part = Unacked::of(&queue.consumer).part();
+        // True if the scan includes the unacked messages. They all count as one part, because the server does not tell them
+        // apart. A search for ids includes them unless they are known to be delayed.
         let has_unacked = match visitor.reach() {
             Reach::Browsed => true,
             Reach::Named => unacked_part != Part::Delayed,
@@ -268,6 +275,8 @@ async fn read(
         if is_last {
             break;
         }
+        // A request returns the next match from its sequence on, so sparse matches come back several times. The width
+        // therefore follows the number of new messages, within the limits for bytes and requests.
         width = ((found.len() - before) * 2).min(MAX_BYTES / largest).clamp(1, MAX_REQUESTS);
     }
     Ok(found)
@@ -276,6 +285,7 @@ async fn read(
 /// Returns the counts of a queue, whether it has consumers, and their progress.
 pub(super) async fn survey(api: Api<'_>, names: &Names) -> Result<Survey> {
     let (mut main, mut redriven) = Queue::inspect(api, names).await?;
+    // A live process has no open pull between two of them, so a second look confirms that it is gone.
     if main.consumer.num_ack_pending > 0 && Unacked::of(&main.consumer) == Unacked::Abandoned {
         SystemClock.sleep(PULL_GAP).await;
         (main, redriven) = Queue::inspect(api, names).await?;
@@ -478,10 +488,12 @@ async fn change_message(
     let stream = &*queue.stream.name;
     let found = api.message(stream, sequence, ">").await?.filter(|stored| stored.seq == sequence);
     let Some(stored) = found else { return Ok(false) };
+    // A negative key is that of a message that was delivered before the scan. A schedule has another subject.
     let is_delayed = stored.subject != names::subject(stream);
     if key < 0 && change == Change::RunNow {
         return end_retry_delay(api, queue, sequence).await;
     }
+    // Consumers never get a schedule itself, so their position says nothing about one.
     let is_taken_since = key > 0 && sequence <= queue.consumer.delivered.stream_seq;
     if !is_delayed && (change == Change::RunNow || is_taken_since) {
         return Ok(false);
@@ -502,7 +514,8 @@ async fn end_retry_delay(api: Api<'_>, Queue { stream, consumer }: &Queue, seque
     if Unacked::of(consumer) == Unacked::Mixed {
         return Ok(false);
     }
-    // The server finds the message by its sequence. The number of the delivery must only be a recent one.
+    // Builds an ack subject (see `AckMetadata`). The server finds the message by its sequence. The number of the delivery
+    // must only be a recent one.
     let subject = format!(
         "$JS.ACK.{}.{}.1.{sequence}.{}.0.0",
         stream.name, consumer.name, consumer.delivered.consumer_seq

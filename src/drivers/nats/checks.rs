@@ -3,6 +3,9 @@
 //! Some rules return an error, for settings with which a source would lose messages. The `add_*` functions only warn.
 //! `queues` applies the rules when a source opens, and `driver::checker` repeats them while it runs, because an operator
 //! can edit the settings at any time.
+//!
+//! A *target* is a queue that gets copies of a source's messages: its dead-letter queue, or its redrive queue (see
+//! `queues`). `origin` is the stream that these messages come from.
 
 use std::time::{Duration, SystemTime};
 
@@ -161,6 +164,7 @@ pub(super) fn add_consumer_warnings(
 /// Returns true if `max_ack_pending` is reached, and new messages wait because of it.
 pub(super) fn is_full(consumer: &Consumer) -> bool {
     let limit = u64::try_from(consumer.config.max_ack_pending).unwrap_or(0);
+    // A limit of 0 means none.
     (1..=consumer.num_ack_pending).contains(&limit) && consumer.num_pending > 0
 }
 

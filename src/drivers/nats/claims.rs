@@ -3,6 +3,7 @@
 //! A claimed queue (from `Broker::claim`) belongs to one process. It is an interest stream with two consumers, which
 //! the server deletes when the owner stops renewing them: the *reader* delivers the messages, and the *lease* is the
 //! lock. Their metadata names the owner. `exclusive` creates and renews both.
+//! A `Duration` named `lease` is the time for which they outlive their last renewal.
 //!
 //! Without a consumer, an interest stream confirms messages and drops them. So it gets its subjects only after its
 //! consumers exist. The server cannot delete a stream by itself, so that of a crashed owner stays until a process
@@ -83,6 +84,7 @@ pub(super) async fn take_lease(
     let end = after(SystemClock.now(), HANDOVER_TIMEOUT);
     loop {
         let holder = create_lease(api, stream, consumer, owner, lease).await?;
+        // Waits only for another owner's lease without a reader of that owner. A remover never has a reader.
         let is_other = holder.as_deref().is_some_and(|holder| holder != owner && !is_remover(holder));
         if !is_other || SystemClock.now() >= end || owner_of(api, stream, consumer).await? == holder {
             return Ok(holder);
@@ -172,7 +174,11 @@ pub(super) async fn is_expired(api: Api<'_>, stream: &Stream) -> Result<bool> {
     Ok(stream.is_claim() && Box::pin(live_reader(api, &stream.name, CLAIM_CONSUMER)).await?.is_none())
 }
 
-/// Deletes the stream of a claim, and returns false if it has an owner. Takes the lease first, to keep new owners out.
+/// Deletes the stream of a claim, and returns false if it has an owner. After true, the stream can still exist, because
+/// another process may be the one that removes it.
+///
+/// The order matters: the lease keeps new owners out, removing the subjects stops publishes, and the pause lets publishers
+/// finish their checks. The lease can expire meanwhile, so it is read again before the deletion.
 pub(super) async fn remove_if_expired(api: Api<'_>, stream: &str) -> Result<bool> {
     let remover = format!("{REMOVER}{}", Uuid::new_v4().simple());
     match take_lease(api, stream, CLAIM_CONSUMER, &remover, REMOVAL_LEASE).await? {

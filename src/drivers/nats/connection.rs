@@ -99,10 +99,15 @@ struct Shared {
 ///
 /// A request is appended to `output` and added to `waiters` under one lock, so its reply always finds its waiter.
 /// Requests reach the server in the order in which they took the lock. Once `end` is set, new requests fail at once.
+///
+/// A session is usable, then perhaps leaving (`is_leaving`), and at last ended (`end`). It never goes back. A leaving one
+/// still sends and receives, but `Reconnecting` no longer hands it out.
 #[derive(Default)]
 struct State {
     output: Output,
     /// The requests without their last reply, by number. Empty once there is an `end`.
+    ///
+    /// Numbers start at 1, because one with `Sink::Many` also names its subscription, and 0 is `REPLIES`.
     waiters: FxHashMap<u64, Waiter>,
     last_number: u64,
     /// The pings without a pong, oldest first.
@@ -201,9 +206,9 @@ impl Session {
         Replies { request: Request { session: self, number, operation, is_open: true }, receiver }
     }
 
-    /// Waits for `work`, which needs a reply. Returns `None` if the server has not sent that within `limit`.
+    /// Waits for `work`, which needs a reply. Returns `None` if the server has not sent that within `timeout`.
     ///
-    /// On a slow link, a reply waits behind large messages. So a ping follows the limit, because a reply that was sent in
+    /// On a slow link, a reply waits behind large messages. So a ping follows the timeout, because a reply that was sent in
     /// time arrives before its pong. The wait for the pong ends with the connection, after [`PING_INTERVAL`] twice.
     pub(super) async fn await_reply<F: Future>(&self, timeout: Duration, work: F) -> Option<F::Output> {
         let mut work = pin!(work);
@@ -271,11 +276,12 @@ fn lost(operation: &'static str, reason: &Error) -> Error {
     Error::new(ErrorKind::Disconnected, operation).with_source(reason.clone())
 }
 
-/// A request that was sent. Dropping it forgets its waiter, and ends its subscription.
+/// A request that was sent. Dropping it forgets its waiter.
 struct Request<'a> {
     session: &'a Session,
     number: u64,
     operation: &'static str,
+    /// False once the waiter is known to be gone, so that dropping needs no lock.
     is_open: bool,
 }
 
@@ -316,7 +322,7 @@ pub(super) struct Replies<'a> {
 }
 
 impl Replies<'_> {
-    /// Waits for the next reply, like [`Reply::get`]. `limit` applies to [silence](Session::await_reply).
+    /// Waits for the next reply, like [`Reply::get`]. `timeout` applies to [silence](Session::await_reply).
     pub(super) async fn next(&mut self, timeout: Duration) -> Result<Frame> {
         let reply = match self.receiver.try_recv() {
             Ok(reply) => Some(reply),
@@ -438,6 +444,7 @@ impl Shared {
                 }
             }
             Operation::Error(text) => {
+                // A denied publish fails all requests to its subject. Any other error ends the connection.
                 let subject = denied_subject(&text).ok_or_else(|| server_error(&text))?;
                 for (_, waiter) in self.lock().waiters.extract_if(|_, waiter| waiter.subject == subject) {
                     waiter.sink.finish(Err(denied(waiter.operation, &subject)));
@@ -506,6 +513,7 @@ impl Servers {
                     return Ok(opened);
                 }
                 Some(Some((address, Err(error)))) => errors.push((address, error)),
+                // All attempts have failed, and no server is left. After a plain timeout, the next one starts beside them.
                 Some(None) => return Err(combine(&errors)),
                 None => {}
             }
@@ -523,7 +531,7 @@ impl Servers {
         all
     }
 
-    /// Replaces the announced servers with those that `origin` has named.
+    /// Replaces the announced servers with those that `origin` has named. `is_encrypted` is true if that came through TLS.
     fn learn(&self, addresses: &[String], origin: &Server, is_encrypted: bool) {
         if addresses.is_empty() || self.options.ignores_discovered {
             return;

@@ -3,6 +3,11 @@
 //! [`NatsDriver`] adapts the engine's calls to a [`Receiver`], which fetches from the queue and from its redrive queue,
 //! and waits for their messages. Two child modules work on the receiver's state: [`settle`] sends acks and naks, and
 //! [`checker`] runs the periodic check. The pull requests themselves are in `pull`.
+//!
+//! A *consumer* here is a JetStream consumer. The *redrive queue* holds the redriven messages of a source whose stream has
+//! other readers (see `queues`). An idle source *watches*: it sends a long pull request that ends at the next message, but
+//! does not take it. `+WPI` is the in-progress ack, which renews a lease. Each redelivery counts as an attempt, so taking
+//! a message and requeuing it is not free.
 
 mod checker;
 mod settle;
@@ -88,7 +93,7 @@ pub(super) struct Delivered {
     /// Shares its bytes with the message.
     frame: Frame,
     metadata: AckMetadata,
-    /// The sequences of its parts, which are deleted after the ack.
+    /// The sequences of its parts, if it is a large copy (see `multipart`). They are deleted after the ack.
     parts: Vec<u64>,
     /// True once the dead-letter queue has a copy. Then each further action only acks the message.
     is_copied: AtomicBool,
@@ -265,7 +270,7 @@ impl Driver for NatsDriver {
     async fn prefetch(&self, Credit { count, limits, .. }: Credit) -> Result<()> {
         self.receiver.is_ordered.store(limits.ordered, Ordering::Relaxed);
         if count == 0 {
-            // A released source notices no change.
+            // Without credit, the source neither fetches nor watches, so it would miss a change of its consumers.
             self.receiver.pullers().for_each(|puller| puller.durable.invalidate());
             self.unfinished.lock().take();
         }
@@ -307,6 +312,7 @@ impl Receiver {
         let (main, redriven) = Box::pin(Queue::open(Api { session, operation: "open" }, &names)).await?;
         let max_age = Mutex::new(stream_max_age(&main.stream));
         let puller = |Queue { stream, consumer }| {
+            // True if the consumer must have the filter that windlass gives it (see `checks::may_fetch`).
             let is_own =
                 (is_private(&stream, &consumer.name) || stream.is_claim()) && !names.is_dead_letter_queue();
             Arc::new(Puller::new(&session.options.api_prefix, Durable::new(session, consumer, is_own)))
@@ -371,6 +377,7 @@ impl Receiver {
         wait: Duration,
     ) -> Result<Vec<(Message, Token)>> {
         let (durable, mut may_repeat) = (&puller.durable, true);
+        // Repeats the pull after `OverBudget`, with the larger budget from `note_busy`, and once after a transient refusal.
         let (session, snapshot, asked_at, frames) = loop {
             let (session, budget) = connection.for_pull(&self.names.queue).await?;
             if durable.is_stale(&session) {
@@ -404,6 +411,7 @@ impl Receiver {
         };
         let session = &session;
         let Some(first) = frames.first() else { return Ok(Vec::new()) };
+        // A delivery number that was used before means that the consumer was reset or replaced, perhaps with new settings.
         if AckMetadata::of(first).is_some_and(|metadata| snapshot.is_ahead_of(metadata)) {
             durable.refresh(session, "receive").await;
         }
@@ -490,6 +498,8 @@ impl Receiver {
     }
 
     /// Waits until the main queue or the redrive queue may have a message. Returns at once if only fetching is safe.
+    ///
+    /// The source then polls, and each fetch applies the checks of `fetch_from`.
     async fn watch(&self, session: &Arc<Session>) -> Result<()> {
         let may_watch = session.server.is_at_least(WATCHING_SINCE)
             && self.pullers().all(|puller| puller.may_watch())

@@ -44,6 +44,7 @@ struct State {
     read_on: Weak<Session>,
     /// True if `known` may be out of date, so that the next fetch reads the consumer first.
     is_stale: bool,
+    /// True if the last read has found no consumer. `known` is then the last one that existed.
     is_missing: bool,
     /// True if the last delivery was a first one, and nothing has invalidated the info since. The server sends
     /// redeliveries first.
@@ -51,7 +52,7 @@ struct State {
     /// The error for a setting with which fetching would lose messages.
     fault: Option<Error>,
     epoch: Arc<Epoch>,
-    /// The highest numbers that deliveries of this epoch have had.
+    /// The `consumer_seq` of the last recorded delivery, and the highest `stream_seq` of this epoch.
     newest: Position,
 }
 
@@ -62,7 +63,8 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns true if the consumer has given this delivery a number that it had used before.
+    /// Returns true if the consumer has given this delivery a number that it had used before. Each delivery gets a new
+    /// `consumer_seq`, so the consumer was reset or replaced, or has lost its latest changes.
     pub(super) fn is_ahead_of(&self, metadata: AckMetadata) -> bool {
         metadata.position.consumer_seq <= self.newest.consumer_seq
     }
@@ -140,6 +142,8 @@ impl Durable {
             return Ok(found);
         }
         if let Some(found) = &found {
+            // Another creation time means another consumer, which knows none of the deliveries. A small difference is
+            // tolerated after a reconnect, which a restart may have caused, unless the last read found no consumer.
             let is_exact = state.is_missing || ptr::eq(state.read_on.as_ptr(), Arc::as_ptr(session));
             if is_another(&state.known, found, if is_exact { Duration::ZERO } else { CREATION_DRIFT }) {
                 state.restart(0);
@@ -162,7 +166,7 @@ impl Durable {
         found.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
     }
 
-    /// Like [`read_with_timeout`](Self::read_briefly), for a caller that can go on with the known settings.
+    /// Like `read_with_timeout`, for a caller that can go on with the known settings.
     pub(super) async fn refresh(&self, session: &Arc<Session>, operation: &'static str) {
         if let Err(error) = self.read_with_timeout(session, operation).await {
             let (stream, error) = (&self.stream, Chain(&error));
@@ -209,6 +213,7 @@ impl Durable {
             has_rewound |= snapshot.is_ahead_of(metadata);
             let is_replay =
                 has_rewound && deliveries == 1 && position.stream_seq <= snapshot.newest.stream_seq;
+            // Only once: an earlier delivery, another fetch or a read may already have ended the epoch.
             if is_replay && Arc::ptr_eq(&state.epoch, &snapshot.epoch) {
                 state.restart(position.stream_seq);
             }
@@ -216,11 +221,13 @@ impl Durable {
             state.newest.consumer_seq = position.consumer_seq;
             state.newest.stream_seq = state.newest.stream_seq.max(position.stream_seq);
         }
+        // Without a sign of a reset, the deliveries may be from before one that was noticed meanwhile.
         if has_rewound { Arc::clone(&state.epoch) } else { snapshot.epoch }
     }
 }
 
 impl State {
+    /// Starts the next epoch. `forgotten` is the first stream sequence that the server has forgotten, or 0 for all.
     fn restart(&mut self, forgotten: u64) {
         Epoch::restart(&mut self.epoch, forgotten);
         self.newest = Position::default();

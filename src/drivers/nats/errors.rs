@@ -115,6 +115,7 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
+    /// The name of the consumer is in use, or the consumer already exists.
     pub(super) const CONSUMER_EXISTS: [u16; 2] = [10013, 10148];
     /// The replicas of a stream have not yet agreed on an earlier message with the same id.
     pub(super) const DUPLICATE_IN_FLIGHT: u16 = 10158;
@@ -124,13 +125,16 @@ impl Refusal {
     pub(super) const NO_CAPACITY: [u16; 7] = [Self::NO_PEERS, 10002, 10023, 10027, 10047, 10120, 10122];
     pub(super) const NO_STREAM: u16 = 10059;
     pub(super) const NOT_CLUSTERED: u16 = 10074;
+    /// The subject belongs to another stream than the one in `Nats-Expected-Stream`.
     pub(super) const OTHER_STREAM: u16 = 10060;
     pub(super) const STREAM_EXISTS: u16 = 10058;
+    /// The message, or its header block, is too large.
     pub(super) const TOO_LARGE: [u16; 2] = [10054, 10097];
     pub(super) const UNAVAILABLE: u16 = 10008;
     const NEEDS_MAX_BYTES: u16 = 10113;
     const NO_PEERS: u16 = 10005;
     const NOT_LEADER: u16 = 10009;
+    /// The stream, or the consumer, is offline.
     const OFFLINE: [u16; 2] = [10118, 10119];
     const UNREADY: [u16; 5] =
         [Self::UNAVAILABLE, Self::NO_PEERS, Self::NOT_LEADER, Self::OFFLINE[0], Self::OFFLINE[1]];

@@ -3,6 +3,7 @@
 //! The body is stored unchanged. A header that every NATS client can read stays a NATS header. All other headers and
 //! the properties go into `windlass-properties`, as JSON. A *copy* is a received message that is stored again, as a
 //! dead letter or by a redrive, a move or an import. It keeps its original stream and subject in headers.
+//! The `Route` of a message has that stream as its `exchange`, and the subject as its `key`.
 //!
 //! Stored messages outlive a release, so the names and the encoding of these headers must not change.
 
@@ -178,12 +179,15 @@ impl HeaderBlock {
     /// Ends the headers with the id, the headers and the properties of a message.
     pub(super) fn end_message(mut self, message: &Message) -> Result<Vec<u8>> {
         self = self.with_escaped(ID, message.id());
+        // `rest` has the headers that are not written yet. Those that remain at the end go into the properties.
         let (received, mut rest) = (message.metadata::<Received>(), message.headers().clone());
         if let Some(received) = received {
             self.keep_lines(&received.headers, &mut rest);
         }
         for (name, value) in message.headers().iter() {
-            // The server would drop a received message as a duplicate of itself.
+            // Reserved headers go into the properties, so that the server does not act on them. The exception is a
+            // `Nats-Msg-Id` on a new message, unless `publish_once` has set its own. The server would drop a received
+            // message or a copy as a duplicate of itself.
             let may_be_native = !is_reserved(name)
                 || name == DEDUPLICATION && received.is_none() && !message.is_copy() && !self.has_key();
             let text = value.as_str().filter(|text| may_be_native && is_plain(name, text));
@@ -289,7 +293,8 @@ pub(super) fn read(frame: Frame, location: &Location<'_>, attempt: u32) -> Messa
         }
     }
     let [id, stream, subject, group, properties] = own;
-    // Permissions go by subject, so a publisher to another stream must not name its own.
+    // Copies arrive only on the main subject of a queue. On any other, the headers that name an origin are ignored:
+    // permissions go by subject, so a publisher must not be able to claim another one.
     let may_be_copy = frame.subject == names::subject(location.stream);
     let [stream, subject, group] = [stream, subject, group].map(|value| value.filter(|_| may_be_copy));
     let unescape = |bytes: &[u8]| text(&Cow::from(percent_decode(bytes)));

@@ -95,6 +95,9 @@ struct State {
 }
 
 /// The connection that a source uses now.
+///
+/// A source starts as `Shared`. While it is busy, it becomes `Dedicated`: in `note_busy` if it is alone on its connection,
+/// or else before its next pull. `share_if_quiet` takes it back. `Closed` is final.
 enum Assignment {
     Shared(Arc<Shared>),
     Dedicated(Connection),
@@ -156,6 +159,7 @@ impl PooledConnection {
         }
     }
 
+    /// Returns true if a source on a shared connection is busy, and no recent attempt to move it has failed.
     fn needs_new_connection(&self) -> bool {
         let state = self.state.lock();
         matches!(state.assignment, Assignment::Shared(_))

@@ -5,6 +5,9 @@
 //! with a [`Window`], and waits for the stream's acknowledgement. If a message has no responders, its stream is either
 //! missing or electing a leader. The message then waits in a [`Line`], which keeps the order, while the server is asked
 //! which it is.
+//!
+//! A *copy* is a received message that is stored again, as by a redrive. The stream of a claimed queue (see `claims`)
+//! confirms messages even after its owner has crashed, so `DropDetector` checks those confirmations.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -116,7 +119,7 @@ impl Publisher {
         }
     }
 
-    /// Refuses another deduplication window than that of the stream.
+    /// Refuses a deduplication window that differs from that of the stream. Does nothing without `once`.
     async fn check_window(&self, queue: &str, once: Option<&Once>) -> Result<()> {
         let Some(once) = once else { return Ok(()) };
         let stream = Box::pin(self.recent_stream(queue)).await?;
@@ -274,6 +277,7 @@ impl Publisher {
         let (subject, headers) = (&target.subject, &block.end_message(message)?);
         let confirmation = &OnceLock::new();
         let store = |session: Arc<Session>| async move {
+            // `confirm` returns `None` while an earlier message with the same deduplication key may still fail.
             let end = after(SystemClock.now(), self.timeout / 2);
             loop {
                 if let Some(stored) =
@@ -310,6 +314,7 @@ impl Publisher {
         check: impl Fn() -> C,
         store: impl Fn(Arc<Session>) -> F,
     ) -> Result<()> {
+        // The reason why the message waits for a leader. `None` while it is in flight, when its outcome is unknown.
         let mut obstacle = None;
         let send = async |session, _| {
             let ticket = self.line.ticket();
@@ -366,6 +371,8 @@ impl Publisher {
                 session = turn => session?,
             };
             *obstacle = None;
+            // The first message keeps its place while it is in flight, and so holds back the others. One that has waited for
+            // it gives up its place here, so that the next follows at once. If it fails, its ticket restores that place.
             let kept = leads.then_some(position);
             match store(session).await {
                 Err(error) if found_no_stream(&error) => {}
@@ -497,7 +504,7 @@ struct DropDetector(tokio::sync::Mutex<OwnerChecks>);
 
 #[derive(Default)]
 struct OwnerChecks {
-    /// For each stream, the start of its last check, and the sequences that it has dropped.
+    /// For each stream, the start of its last check, and the sequences that it has dropped. `0..0` if that check failed.
     checks: HashMap<String, (Instant, Range<u64>)>,
     has_warned: bool,
 }
@@ -510,6 +517,8 @@ impl DropDetector {
             // Concurrent publishes share one check.
             let mut state = self.0.lock().await;
             let now = SystemClock.now();
+            // A check that began after the confirmation is conclusive. A recent earlier one is trusted only to say that the
+            // message was kept, because a new owner may have come since.
             match state.checks.get(stream) {
                 Some((at, dropped)) if confirmed_at <= *at => return dropped.contains(&sequence),
                 Some((at, dropped)) if now < after(*at, OWNER_CHECK_TTL) && !dropped.contains(&sequence) => {
@@ -550,7 +559,7 @@ impl OwnerChecks {
 /// Returns the sequences that reach no owner. Those of a deleted stream are not among them, because its owner can have
 /// handled the messages before it closed.
 async fn find_dropped(api: Api<'_>, stream: &str) -> Result<Range<u64>> {
-    // `first_kept` needs these two in this order.
+    // `first_owned_sequence` needs the reader to be read before the stream.
     let reader = live_reader(api, stream, CLAIM_CONSUMER).await?;
     Ok(match api.stream(stream).await? {
         Some(found) if found.is_claim() => {

@@ -73,6 +73,7 @@ impl Budget {
 pub(super) enum Pulled {
     /// A batch for which [`Budget::Quiet`] is enough.
     Small(Vec<Frame>),
+    /// A batch that has reached that budget or its own limit in bytes, or had no such limit. The source then counts as busy.
     Large(Vec<Frame>),
     /// No message was taken, because the next batch needs more than [`Budget::Quiet`].
     OverBudget,
@@ -146,6 +147,8 @@ impl Puller {
         is_ordered: bool,
     ) -> Result<Pulled> {
         let (limits, capacity) = (self.limits(), self.capacity.load(Ordering::Relaxed));
+        // 0 `bytes` means no limit. The number of messages must then fit the budget even if each has `max_payload`, and
+        // a quiet source needs a larger budget first.
         let (max, bytes) = match limits.skips_large || is_ordered && self.durable.may_redeliver() {
             true if budget == Budget::Quiet => return Ok(Pulled::OverBudget),
             true => (max.min(budget.bytes() / session.server.max_payload.clamp(1, budget.bytes())), 0),
@@ -155,6 +158,7 @@ impl Puller {
         let (frames, end) = self.request(session, max.min(limits.batch), bytes, wait).await?;
         Ok(match end {
             End::TooLarge if frames.is_empty() && budget == Budget::Quiet => Pulled::OverBudget,
+            // One message exceeds the limit by itself, so it is taken alone, without a limit.
             End::TooLarge if frames.is_empty() => Pulled::Large(self.request(session, 1, 0, wait).await?.0),
             End::TooManyWaiting if frames.is_empty() => {
                 SystemClock.sleep(MAX_WAITING_DELAY).await;

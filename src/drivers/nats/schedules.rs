@@ -43,7 +43,7 @@ pub(super) async fn register(api: Api<'_>, request: RegisterSchedule<'_>) -> Res
 
 /// Returns the number stored on `subject`, or stores `new`. `shared::publishing::schedules` describes these numbers.
 ///
-/// Their last three digits are a checksum of the schedule's times, so a changed schedule replaces its number. Replicas
+/// Their last three digits are a checksum of the schedule's times, so a changed schedule replaces its number. Processes
 /// that start together may each store theirs, and any of them will do.
 async fn first_start(api: Api<'_>, subject: String, new: i64) -> Result<i64> {
     if api.stream(STREAM).await?.is_none() {

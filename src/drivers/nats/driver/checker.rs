@@ -47,7 +47,7 @@ pub(super) struct Checker {
     streams: Mutex<Option<(Arc<Streams>, Instant)>>,
     /// The delivered stream sequence at which the consumer was found at its `max_ack_pending`, and since when.
     full: Mutex<Option<(u64, Instant)>>,
-    /// The last `ack_wait` that the source has tried to give its redrive queue.
+    /// The last `ack_wait` that the source has tried to give its redrive queue, in nanoseconds. Each value is tried once.
     tried_lease: Mutex<i64>,
 }
 
@@ -99,6 +99,7 @@ impl Checker {
         } else {
             let found =
                 try_join_all(receiver.pullers().map(|puller| puller.durable.read(session, api.operation)));
+            // The first result is that of the main consumer. Only its absence fails the check.
             if matches!(found.await?[..], [None, ..])
                 && let Some(cause) = receiver.explain(session, &receiver.main).await
             {
@@ -125,6 +126,7 @@ impl Checker {
             streams.dead_letters.as_ref().zip(streams.main.as_ref()).and_then(|(stream, main)| {
                 checks::target(&names.dead_letters, stream, main, session.server.max_payload).err()
             });
+        // After a hazard or a skipped probe, the next check reads the streams again, without the usual interval.
         let is_final = checks_domains && collisions.is_ok() && dead_letters.is_none();
         *receiver.hazards.lock() = Hazards { acks: collisions.err(), dead_letters };
         *self.streams.lock() =

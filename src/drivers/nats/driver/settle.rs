@@ -61,10 +61,11 @@ impl Command<'_> {
     }
 }
 
-/// The first step of an action.
+/// The first step of an action: a command for its ack subject, or a copy.
 enum Step<'a> {
     Send(Bytes),
-    /// Stores a dead letter, and then acks. Without one, the message is on its last delivery.
+    /// Stores a dead letter, and then acks. `None` replaces the requeue of a message that has reached `max_deliver`, which
+    /// the server would drop. Its dead letter is built from the delivery.
     Copy(Option<&'a Message>),
 }
 
@@ -104,7 +105,8 @@ impl Settler<'_> {
         Api { session: self.session, operation: "settle" }
     }
 
-    /// Returns a result for each action. The server gets all commands in the order of the batch, except acks.
+    /// Returns a result for each action. The server gets the commands in the order of the batch, unless all are acks, which
+    /// are sorted by sequence. The acks of dead letters follow their copies.
     pub(super) async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         let mut results: Vec<_> = batch.iter().map(|_| Ok(())).collect();
         for puller in self.receiver.pullers() {
@@ -173,6 +175,9 @@ impl Settler<'_> {
         let is_old = |time: Instant| after(time, CONSUMER_INFO_TTL) <= now;
         let (mut ours, is_outdated) =
             (batch.iter().filter(|(token, _)| is_ours(token)), is_old(durable.read_at()));
+        // All deliveries are from this connection, so a failed read does not stop them. The consumer is read before a nak,
+        // which a new `max_deliver` would turn into a loss, and if neither a recent read nor a recent delivery shows that it
+        // is still the same one.
         if !ours.clone().any(|(token, _)| is_earlier(token)) {
             if ours.any(|(token, action)| {
                 self.checks_naks && is_nak(action) || is_outdated && is_old(token.batch.arrived_at)
@@ -198,7 +203,10 @@ impl Settler<'_> {
     }
 
     /// Decides how to carry out an action, or returns the reason why it must not be sent.
+    ///
+    /// A copy is followed by an ack, so both `hazards` stop it. Naks and renewals delete nothing, so neither stops them.
     fn first_step<'a>(&self, token: &Delivered, action: &'a Action, hazards: &Hazards) -> Result<Step<'a>> {
+        // A `max_deliver` of 0 or less means no limit.
         let is_last_delivery = || {
             (1..=i64::from(token.metadata.deliveries)).contains(&token.durable().known().config.max_deliver)
         };
@@ -347,6 +355,8 @@ impl Settler<'_> {
     /// its consumer, as after a reset. Only reading the consumer distinguishes these cases from a slow reply.
     async fn confirm(&self, commands: &[Command<'_>]) -> Vec<Option<Result<()>>> {
         let (mut results, mut replies) = (vec![None; commands.len()], FuturesUnordered::new());
+        // `is_due` marks the commands to send in the next round, unless they have a result by then. Acks and renewals stay
+        // due. A nak becomes due again only if it has reached no receiver (`NotFound`).
         let (mut is_due, mut wait) = (vec![true; commands.len()], MIN_CONFIRM_WAIT);
         let end = after(SystemClock.now(), SETTLE_TIMEOUT);
         while results.iter().any(Option::is_none) && SystemClock.now() < end {

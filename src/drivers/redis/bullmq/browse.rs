@@ -25,10 +25,11 @@ use crate::message::Message;
 /// The number of jobs that one script reads or changes.
 const PAGE: usize = 100;
 
-/// The id of a job, and its time in the reply of `list.lua` or `active.lua`.
+/// The id of a job, and a time in milliseconds since the Unix epoch. From `list.lua`, that is the due time of a delayed
+/// job, or 0 for a flow parent that waits for its children. From `active.lua`, it is the start of the attempt.
 type Listed = (Bytes, Option<u64>);
 
-/// The names of the clients of a server, without those of single workers. Empty if the user may not list them.
+/// The cached names of the clients of each server, as `client_names` returns them. Empty if the user may not list them.
 pub(super) type ClientNames = Memo<Result<HashSet<String>>>;
 
 /// The reply of `activity.lua`, whose first comment lists the fields. [`survey`] names them.
@@ -39,6 +40,7 @@ pub(super) async fn list(
     prefix: &str,
     in_cluster: bool,
 ) -> Result<Vec<ListedQueue>> {
+    // Escapes each character, because the prefix becomes part of a glob pattern.
     let literal: String = prefix.chars().flat_map(|character| ['\\', character]).collect();
     let keys = connection.search("hash", &format!("{literal}:*:meta"), in_cluster).await?;
     let names =
@@ -78,6 +80,7 @@ pub(super) async fn scan(queue: &Arc<Queue>, mut visitor: Visitor<'_>) -> Result
     }
 }
 
+/// Reads the listed jobs in pages, and passes them to `visitor` while it wants more. They get no lock, so no token.
 async fn read(queue: &Arc<Queue>, mut listed: &[Listed], visitor: &mut Visitor<'_>) -> Result<()> {
     while let Some(page @ [_, ..]) = listed.split_off(..visitor.wanted().min(PAGE).min(listed.len())) {
         let mut browse = queue.script(&scripts::BROWSE);

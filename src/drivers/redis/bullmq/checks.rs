@@ -91,7 +91,8 @@ async fn unsupported_scheduler(queue: &Queue, operation: &'static str) -> Result
     let schedulers: Vec<Scheduler> = queue.run(operation, &queue.script(&scripts::SCHEDULERS)).await?;
     Ok(schedulers.into_iter().find_map(|(id, pattern, zone, interval, runs)| {
         let problem = match (pattern, interval) {
-            // Only a scheduler counts its runs.
+            // The key of a legacy repeatable job is `<name>:<job id>:<end date>:<time zone>:<pattern>`. The id of a
+            // scheduler can have colons, too, but only a scheduler counts its runs.
             _ if runs.is_none() && id.split(':').count() >= 5 => OLD_FORMAT.into(),
             (_, Some(_)) => return None,
             (Some(pattern), None) => CronSchedule::read(&pattern, zone.as_deref()).err()?,

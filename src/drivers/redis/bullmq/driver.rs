@@ -2,6 +2,8 @@
 //!
 //! `take.lua` moves jobs to the `active` list and locks them. A job's lock is its lease. Settling is in [`settlement`],
 //! waiting in [`idle`](super::idle), and the driver for failed jobs in [`failed`](super::failed).
+//!
+//! A *run* is a job that a job scheduler has added. The worker that takes one must add its successor (see `schedulers`).
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -43,7 +45,7 @@ pub(super) struct BullDriver {
     risks: RiskWatch,
     /// The default for `removeOnComplete`.
     keep_completed: Option<u32>,
-    /// True if the queue had a global rate limit or concurrency at the last check.
+    /// True if the queue had a global rate limit or concurrency at the last check. That turns prefetching off.
     is_limited: AtomicBool,
     /// True once the warning about a custom backoff has been logged.
     has_reported_strategy: AtomicBool,

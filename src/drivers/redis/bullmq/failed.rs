@@ -1,7 +1,7 @@
 //! Reads the set `failed` of a queue as its dead-letter queue.
 //!
 //! The set is ordered by the time of the failure, which dashboards and `removeOnFail` rely on. So no job moves within it.
-//! Instead, a source walks through the set, and starts again at its end.
+//! Instead, a source walks through the set, and starts over when it reaches the end.
 //!
 //! A delivered job stays in the set, and `reserve_failed.lua` reserves it with a key that expires with the lease. An
 //! ack deletes the job. One pass through the set is a *round*.
@@ -50,6 +50,8 @@ struct Cursor {
 struct Step<'a> {
     job: &'a Job,
     action: &'static str,
+    /// For `retry`: the next attempt at handling the dead letter, and the time for which no source can reserve it.
+    /// Both are 0 for the other actions.
     attempt: u32,
     delay: Duration,
 }
@@ -106,7 +108,8 @@ pub(super) async fn skip(job: &Job) -> Result<()> {
     republish(Step::new(job, "release")).await
 }
 
-/// Ends the reservation, so the ack that follows finds nothing to delete.
+/// Runs a `redrive` or a `release` step for `Backend::republish`. Both end the reservation, so the ack that follows
+/// deletes nothing. `is_settled` keeps that ack from failing as stale.
 async fn republish(step: Step<'_>) -> Result<()> {
     run_steps(&step.job.0.queue, "redrive", slice::from_ref(&step))
         .await?
@@ -175,6 +178,7 @@ impl Driver for FailedDriver {
             reserve.arg(bytes).arg(milliseconds(queue.lease)).arg(&*token);
             ids.iter().for_each(|id| _ = reserve.arg(&id[..]));
             let (jobs, seen): (Vec<(Stored, Failure)>, usize) = queue.run("receive", &reserve).await?;
+            // The script stops at the limit in bytes, and skips the jobs that are reserved or gone.
             self.push_front(ids.iter().skip(seen));
             if !jobs.is_empty() {
                 let letter =

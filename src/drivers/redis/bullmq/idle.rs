@@ -67,6 +67,8 @@ impl Forecast {
                 .await?
                 .is_none());
         }
+        // With a `time`, `delayed` can hold jobs that the fetch has seen, so its existence is no news. Without one, it
+        // was empty.
         let states: &[&str] =
             if self.time.is_some() { &["wait", "prioritized"] } else { &["wait", "prioritized", "delayed"] };
         let (is_present, has_jobs) = try_join(exists(queue, &["meta"]), exists(queue, states)).await?;
@@ -75,11 +77,14 @@ impl Forecast {
 }
 
 /// Waits until the queue may have a failed job that is not reserved. Cancel safe.
+///
+/// While the set `failed` has any job, this only pauses for `ROUND_INTERVAL`, so the source polls.
 pub(super) async fn wait_for_failure(queue: &Queue, listener: &Listener) {
     let lost_connections = queue.connection.lost_connections();
     SystemClock.sleep(ROUND_INTERVAL).await;
     let listen = async {
         let keys = [queue.key("events")];
+        // Read before the set, so that a job which fails in between has an event after this id.
         let latest: Vec<(String, Value)> =
             queue.run("wait", cmd("XREVRANGE").arg(&keys).arg(&["+", "-", "COUNT", "1"])).await?;
         // No event announces the end of a reservation.

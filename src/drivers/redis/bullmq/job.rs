@@ -1,8 +1,8 @@
 //! A received job: the public [`Job`] that a handler sees, and the state of its delivery.
 //!
-//! A `Job` is also the token of both drivers. `message` creates it, the handler and the driver record the outcome in
-//! its [`Notes`], and `settlement` stores them. [`failed_reason`] and [`StackTrace`] describe a failure as a Node.js
-//! worker would.
+//! A `Job` is also the `Driver::Token` of both drivers, for waiting and for failed jobs. `message` creates it, the handler
+//! and the driver record the outcome in its [`Notes`], and `settlement` stores them. [`failed_reason`] and [`StackTrace`]
+//! describe a failure as a Node.js worker would.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -83,7 +83,8 @@ pub(super) struct Notes {
     pub(super) failure: Option<Cause>,
     /// The attempts and the cause of a dead letter.
     pub(super) dead_letter: Option<(u32, Cause)>,
-    /// True if a failed job was republished, so that its ack must do nothing.
+    /// True once a redrive has moved or skipped this failed job. That ends its reservation, so the ack that follows does
+    /// nothing, and must not be reported as stale.
     pub(super) is_settled: bool,
     /// The retry that waits in the consumer. The next renewal or requeue stores it, so that it survives a crash.
     pub(super) pending_retry: Option<PendingRetry>,
@@ -194,6 +195,7 @@ fn to_json(operation: &'static str, value: &impl Serialize) -> Result<String> {
 /// Returns the text for `failedReason`: the error of the handler, without the codes that a consumer puts before it.
 pub(super) fn failed_reason(cause: &Cause) -> &str {
     let Some(detail) = cause.detail() else { return cause.code() };
+    // After the last retry, the detail is `<code of the last failure>: <error>`.
     match detail.split_once(": ") {
         Some((_, error)) if cause.code().starts_with("retry_exhausted:") => error,
         _ => detail,

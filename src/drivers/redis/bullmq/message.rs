@@ -1,6 +1,8 @@
 //! Converts the fields of a job's hash to a [`Message`] and its [`Job`].
 //!
 //! The fields arrive by position, so the order here must match `read.lua`. The opposite conversion is in `publisher`.
+//!
+//! In the hash, BullMQ abbreviates `attempts_made` as `atm`, `starts` as `ats`, `stalls` as `stc`, and `scheduler` as `rjk`.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -39,13 +41,14 @@ pub(super) struct Stored {
     /// BullMQ's `defa`: the reason why the job must fail without a call of its handler, such as a failed child.
     deferred_failure: Field,
     stack: Field,
+    /// The id of the message. Only a job that windlass has published has one.
     message_id: Field,
     properties: Field,
     /// True if the body was not JSON, so that `data` is `{"$bytes": <Base64>}`.
     is_base64: bool,
     /// The time at which the job was added, in milliseconds since the Unix epoch.
     pub(super) added_at: Option<u64>,
-    /// The due time of the last retry in place.
+    /// The due time of the last retry that has waited in a consumer while the job stayed active (see `PendingRetry`).
     retry_at: Option<u64>,
 }
 
@@ -103,6 +106,7 @@ impl FromRedisValue for Failure {
     fn from_redis_value(reply: redis::Value) -> Result<Self, ParsingError> {
         let mut next = fields(reply)?;
         let (reason, finished_at, cause, cause_at) = (next(), next(), next(), next());
+        // A Node.js worker that fails the job again changes `finishedOn`, but leaves the old cause in the hash.
         let cause = cause.filter(|_| cause_at == finished_at);
         Ok(Self { reason, finished_at, cause, attempt: parse(&next()).unwrap_or(1) })
     }
@@ -129,6 +133,7 @@ impl Stored {
     pub(super) fn into_message(self, queue: &Arc<Queue>, token: Arc<str>) -> (Message, Job) {
         let job = self.job(queue, token);
         let message = self.base_message().with_attempt(job.0.attempt).with_unsettled_deliveries(self.stalls);
+        // The earlier starts that did not count as attempts: the job was requeued, or its lock expired.
         let message = message.with_returns(self.starts.saturating_sub(self.attempts_made));
         let delay = self.options["delay"].as_u64().unwrap_or(0);
         let message = message.with_ready_at_millis(self.added_at.map(|time| time.saturating_add(delay)));

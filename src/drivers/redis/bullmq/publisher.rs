@@ -2,6 +2,9 @@
 //!
 //! The job's `data` is the body, and its options come from [`JobOptions`], or from the original job if the message is a
 //! copy. The message's id and properties go into `windlass:` fields of the job's hash. `message` reads them back.
+//!
+//! A *copy* is a stored message that is published again, as by a move or an import (see `Message::into_copy`). It becomes
+//! a new job, with a new job id.
 
 use std::time::Duration;
 
@@ -24,6 +27,16 @@ use crate::source::json;
 const MAX_PRIORITY: u32 = (1 << 21) - 1;
 
 /// The options that would make a copy a duplicate, put it out of order, or tie it to a flow or a scheduler.
+///
+/// BullMQ stores some options under short names:
+///
+/// | stored name | option |
+/// |---|---|
+/// | `de` | `deduplication` |
+/// | `fpof` | `failParentOnFailure` |
+/// | `cpof` | `continueParentOnFailure` |
+/// | `idof` | `ignoreDependencyOnFailure` |
+/// | `rdof` | `removeDependencyOnFailure` |
 const NOT_INHERITED: [&str; 15] = [
     "jobId",
     "de",
@@ -42,6 +55,7 @@ const NOT_INHERITED: [&str; 15] = [
     "prevMillis",
 ];
 
+/// Returns the warnings to show before a command copies messages. Keep the text in line with `NOT_INHERITED`.
 pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const NEW_JOB: &str = "moved or imported jobs get a new id and `timestamp`, and lose their `jobId`, \
                            `deduplication`, `delay`, `lifo`, flow and scheduler options; their name, data \
@@ -53,7 +67,8 @@ pub(super) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
 #[cfg_attr(not(feature = "json"), allow(dead_code))]
 struct Imported(Map<String, Value>);
 
-/// Returns the options that a copy of a received or imported job keeps.
+/// Returns the options that a copy of a received or imported job keeps. Drops those in `NOT_INHERITED`, and a `priority`
+/// outside BullMQ's range. `None` if the message was no job, or its options cannot be read.
 fn inherited(message: &Message) -> Option<Map<String, Value>> {
     let mut options = match message.metadata() {
         Some(Imported(options)) => options.clone(),
@@ -66,12 +81,16 @@ fn inherited(message: &Message) -> Option<Map<String, Value>> {
     Some(options)
 }
 
+/// Returns the inherited options as JSON, for a header of an exported line.
+///
+/// Returns `None` for `{"attempts": 0}`, which is what a job without options stores. An import gets that by default.
 #[cfg(feature = "json")]
 pub(crate) fn export(message: &Message) -> Option<HeaderValue> {
     let options = Value::from(inherited(message)?);
     (options != json!({ "attempts": 0 })).then(|| options.to_string().into())
 }
 
+/// Attaches the options from `export` to a message. Returns `None` if they are malformed.
 #[cfg(feature = "json")]
 pub(crate) fn import(message: Message, exported: &HeaderValue) -> Option<Message> {
     Some(message.with_metadata(Imported(serde_json::from_str(exported.as_str()?).ok()?)))
@@ -139,6 +158,7 @@ impl JobOptions {
             )));
         }
         let time = |time: Duration| milliseconds(time.min(LONGEST_WAIT));
+        // 0 stands for "not set", as in a job from Node.js. A windlass consumer then applies its retry policy.
         let mut options = json!({ "attempts": self.attempts });
         if let Some((kind, delay)) = self.backoff {
             options["backoff"] = json!({ "type": kind, "delay": time(delay) });
@@ -162,6 +182,9 @@ pub(super) fn write(command: &mut Cmd, message: &Message, delay: Duration) -> Re
 }
 
 /// Adds the arguments of `publish_once.lua` to a command.
+///
+/// The job looks like one that Node.js has added with `deduplication: { id, ttl }`. That option is stored as `de`, and the
+/// hash field `deid` repeats the id, so that deleting the job can free it.
 pub(super) fn write_once(command: &mut Cmd, message: &Message, once: &Once) -> Result<()> {
     let (mut options, ttl) =
         (options(message, once.delay())?, u64::try_from(once.window().as_millis()).unwrap_or(u64::MAX));
@@ -171,9 +194,13 @@ pub(super) fn write_once(command: &mut Cmd, message: &Message, once: &Once) -> R
     Ok(())
 }
 
+/// Returns the options of the new job.
+///
+/// A copy without a delay keeps its inherited options. Any other message gets its `JobOptions`, or the defaults. So a copy
+/// with a delay, as from `windlass publish --delay`, loses the `attempts`, `backoff` and other options of its original.
 fn options(message: &Message, delay: Duration) -> Result<Value> {
     if let Some(mut options) = (message.is_copy() && delay.is_zero()).then(|| inherited(message)).flatten() {
-        // A copy is never refused, so one of its two priorities has to go.
+        // A job can have only one priority, and a copy must not be refused. So that of the message wins.
         if is_urgent(message) {
             options.remove("priority");
         }
@@ -218,6 +245,8 @@ fn write_job(command: &mut Cmd, message: &Message, options: Value) -> Result<()>
     command.arg(options.to_string());
     command.arg("windlass:id").arg(message.id());
     if is_urgent(message) {
+        // BullMQ runs lower numbers first, and gives plain jobs 0. So an urgent job stores its priority negated. This
+        // overwrites the field that `add` fills from the options.
         command.arg("priority").arg(-i16::from(message.priority_in_queue()));
     }
     if !is_json {

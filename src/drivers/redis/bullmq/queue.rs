@@ -41,7 +41,7 @@ pub(super) struct Queue {
     /// The key whose existence stands for that of the queue, such as `bull:orders:meta`.
     pub(super) meta: String,
     pub(super) lease: Duration,
-    /// True for the queue of a source that discards dead letters.
+    /// True if the source discards dead letters, so that a job is deleted when it fails, as with `removeOnFail`.
     pub(super) removes_failed_jobs: bool,
 }
 
@@ -141,6 +141,7 @@ impl Queue {
     }
 
     pub(super) async fn delete(&self) -> Result<()> {
+        // Each call deletes a part of the queue, and returns true when nothing is left.
         while !self.run::<bool>("delete queue", &self.script(&scripts::DELETE)).await? {}
         Ok(())
     }

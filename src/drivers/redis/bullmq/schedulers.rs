@@ -29,6 +29,7 @@ pub(super) async fn add_next_run(queue: &Queue, job: &Stored, last: i64) -> Resu
     let scheduler = text(job.scheduler.as_deref().unwrap_or_default());
     let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
+    // A run's id names its scheduler and its due time. Any other id is from a legacy repeatable job.
     let run = match job.id == format!("repeat:{scheduler}:{last}") {
         true => next_run(&scheduler, &job.options, last, now),
         false => Err(OLD_FORMAT.into()),
@@ -83,7 +84,7 @@ pub(super) fn next_run(scheduler: &str, options: &Value, last: i64, now: i64) ->
     let offset = offset(options, last);
     let due = match integer(&repeat["every"]).filter(|every| *every > 0) {
         Some(every) => {
-            // Missed runs are skipped.
+            // The first run after `last` that is not in the past. Missed runs are skipped.
             let elapsed = now.saturating_sub(last).saturating_sub(offset.unwrap_or(0));
             let periods = (elapsed.saturating_sub(1) / every).max(0) + 1;
             Some(last.saturating_add(every.saturating_mul(periods)))

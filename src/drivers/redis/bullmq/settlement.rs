@@ -20,7 +20,7 @@ use crate::engine::{Action, log};
 use crate::error::Result;
 use crate::source::{Cause, DeadLetter};
 
-/// An action of the script. `attempts` is the new value of `attemptsMade`.
+/// An action of the script. `attempts` is the new value of `attemptsMade`: the number of attempts that have ended.
 enum Step {
     Complete,
     Extend,
@@ -30,6 +30,8 @@ enum Step {
 }
 
 impl Step {
+    /// Returns the step for an action. Every dead letter becomes `Fail`. The message of a retry already has the number of
+    /// its next attempt, so one fewer has ended.
     fn of(job: &Job, action: &Action) -> Self {
         // After a failed dead-lettering, the engine asks for a retry with the dead letter. Both take the same step.
         let letter = match action {
@@ -124,6 +126,7 @@ pub(super) async fn settle(
     Ok(try_join_all(parts).await?.into_iter().rev().flatten().collect())
 }
 
+/// Settles one chunk. A second call retries or fails the flow parents that the first one could not complete.
 async fn settle_part(
     queue: &Queue,
     keep_completed: Option<u32>,
@@ -139,7 +142,7 @@ async fn settle_part(
             results.push(Ok(()));
         } else {
             let result = queue.outcome("settle", reply);
-            // The engine and the consumer see only a retry.
+            // The engine has asked for a retry, so it does not log this dead letter itself.
             if let (Action::Retry { message, .. }, Step::Fail { .. }, Ok(())) = (action, step, &result) {
                 log::moved(&queue.name, &queue.dead_letter_destination(), message);
             }
@@ -178,7 +181,8 @@ async fn run(queue: &Queue, keep_completed: Option<u32>, steps: &[(&Job, Step)])
     script.arg(milliseconds(queue.lease));
     script.arg(keep_completed.map(|count| count.to_string()).unwrap_or_default());
     for (job, step) in steps {
-        // The jobs of one fetch share their token, which is as long as all other arguments of an ack.
+        // The jobs of one fetch share their token, which is as long as all other arguments of an ack. So an empty one
+        // stands for that of the previous step.
         let token = &*job.0.token;
         script.arg(&job.0.id[..]).arg(if replace(&mut last_token, token) == token { "" } else { token });
         step.write(&mut script, job);

@@ -42,16 +42,19 @@ const ARGUMENT_LIMIT: &str = "proto-max-bulk-len";
 
 /// A [`Session`] that reports its connect and its loss, and notices a failover.
 ///
-/// Once `watch` has ended, the link is no longer usable, and the next command opens another.
+/// The link is usable until `watch` ends, the socket closes, or `timeout_token` is cancelled. It never recovers: the next
+/// command opens another link, while those that were sent on this one still wait for their replies.
 pub(crate) struct Link {
     pub(crate) session: Session,
+    /// Reports the loss of the link. `watch.lose` is also the way to give up a link whose socket is still open.
     pub(crate) watch: Watch,
     /// Cancelled when another server may have taken over, because a Sentinel names it, or because of a timeout.
+    /// It ends a blocking read on this link (see `listener`).
     pub(super) replaced: CancellationToken,
     /// Cancelled when any link to this server of a cluster has timed out.
     timeout_token: CancellationToken,
     servers: Arc<Servers>,
-    /// The shortest time in which a command got its reply.
+    /// The shortest time in which a command got its reply. `None` until one has succeeded, which `is_ready` relies on.
     round_trip: Mutex<Option<Duration>>,
     _monitor: AbortOnDropHandle<()>,
 }
@@ -250,8 +253,10 @@ impl Connection {
         self.link(key).await
     }
 
-    /// Asks about a key. A restarted server accepts connections while it loads its data, and a cluster redirects to a dead
-    /// primary until its failover. Publishes that found this out by themselves could not be repeated in their order.
+    /// Runs `EXISTS`, to find the server of a key, and to see that it runs commands.
+    ///
+    /// A restarted server accepts connections while it loads its data, and a cluster redirects to a dead primary until its
+    /// failover. Publishes that found this out by themselves could not be repeated in their order.
     async fn probe(&self, key: &str) -> Result<()> {
         let is_unready = |reply: &Reply| reply.is_busy() || reply.has(&["CLUSTERDOWN"]);
         match self.run::<redis::Value>("connect", key, cmd("EXISTS").arg(key)).await {
@@ -357,7 +362,8 @@ impl Connection {
         Ok((link.send(request).await?, link))
     }
 
-    /// Returns true once in each [`CHANGE_INTERVAL`]. If the whole cluster is down, no other server is better.
+    /// Returns true if the link may be given up after `CLUSTERDOWN`, and records that. This happens at most once in each
+    /// [`CHANGE_INTERVAL`], because no other server is better if the whole cluster is down.
     fn may_leave(&self) -> bool {
         let (mut routes, now) = (self.routes(), SystemClock.now());
         let is_due = routes.left_at.is_none_or(|time| now - time >= CHANGE_INTERVAL);

@@ -111,8 +111,8 @@ pub(crate) fn is_denial(error: &Error) -> bool {
 
 /// Returns true if an error of an operation on a queue should be reported as transient.
 ///
-/// A login, a permission or a key can be repaired. Opening does not wait for that, and the engine holds the message of a
-/// forbidden settlement.
+/// An operator can repair a login, a permission or a key, so a refusal usually counts as transient. The exceptions are
+/// opening, which does not wait for a repair, and settling, because the engine holds the message of a forbidden settlement.
 pub(crate) fn may_be_transient(error: &Error) -> bool {
     let can_be_repaired = match error.kind() {
         // The message is too large, and was not sent.

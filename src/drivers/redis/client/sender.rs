@@ -24,7 +24,8 @@ use crate::error::{Error, ErrorKind, Result};
 const WINDOW_SLOTS: u32 = 4_096;
 const SLOT_BYTES: usize = 512;
 
-/// Larger messages may exceed that, up to 8 MiB: the window always has room for this many of this size.
+/// A large message takes fewer slots than its size would need, so that the window has room for 32 messages of just under
+/// 256 KiB. With such messages, it holds up to 8 MiB.
 const LARGE_MESSAGES: usize = 32;
 const LARGE_BYTES: usize = 256 * 1024;
 
@@ -84,7 +85,8 @@ impl Sender {
         Ok(if reply == "duplicate" { Published::Duplicate } else { Published::New })
     }
 
-    /// Returns the reply. Without `waits_for_move`, it returns `TRYAGAIN` at once while the slot is being moved.
+    /// Sends a command through the window, and returns its reply. If `waits_for_move` is false, fails with `TRYAGAIN` at
+    /// once while a cluster moves the slot of the key.
     pub(crate) async fn send_with(
         &self,
         connection: &Connection,
@@ -95,7 +97,8 @@ impl Sender {
             Request { timeout: self.timeout, waits_for_move, ..Request::new("publish", publish.command) };
         let slots = publish.slots(connection);
         let mut reply = String::new();
-        // The link that was used, and an error whose outcome is known. The window can replace an error with its own.
+        // The window turns a lost connection or a timeout into `Unconfirmed`. To correct that afterwards, `refusal` keeps
+        // an error whose outcome is known, and `used` keeps the watch of the link.
         let (used, refusal, kept) = (&OnceLock::new(), &OnceLock::new(), &mut reply);
         let send = |link: Arc<Link>, _| async move {
             used.get_or_init(|| link.watch.clone());
@@ -117,10 +120,12 @@ impl Sender {
         let route = Route { line, is_connected, on_outage: OnOutage::Wait };
         let published = self.window.publish(self.timeout, slots, route, prepare, send).await;
         published.map(|()| reply).map_err(|error| {
-            // The refusal of a replica ends the connection, too, but its outcome is known. Slow replicas do not end it.
+            // A replica's `READONLY` counts as `Disconnected`, but is known to have stored nothing. A publish that slow
+            // replicas have not confirmed also returns here, and keeps its link.
             if let Some(refusal) = refusal.get() {
                 return refusal.clone();
             }
+            // No reply has come, so the next publish must not use this link.
             if let (ErrorKind::Unconfirmed, Some(watch)) = (error.kind(), used.get()) {
                 watch.lose(error.clone());
             }
@@ -128,6 +133,7 @@ impl Sender {
         })
     }
 
+    /// Sends the command, repeats it once if that is safe and its reply was lost, and then waits for the replicas.
     async fn send_on(
         &self,
         link: Arc<Link>,
@@ -157,7 +163,10 @@ impl Sender {
     }
 }
 
-/// Returns false if a server has refused the command or added the message, or the next server could not be reached.
+/// Returns true if the command was sent and got no reply, so that its outcome is unknown.
+///
+/// That excludes an error reply, a message that the replicas lack (`Unconfirmed`), and a failure to connect to the target of
+/// a redirection, which has another operation.
 fn is_unanswered(error: &Error) -> bool {
     error.operation() == "publish" && error.kind() != ErrorKind::Unconfirmed && Reply::of(error).is_none()
 }

@@ -47,7 +47,7 @@ pub(crate) struct Servers {
     hosts: Mutex<Vec<Address>>,
     /// The host names that the servers of a cluster announce, by their addresses.
     names: Mutex<HashMap<String, String>>,
-    /// The tokens of [`timeout_token`](Self::silence), by the addresses of their servers.
+    /// The tokens of `timeout_token`, by the addresses of their servers.
     timeout_tokens: Mutex<HashMap<String, CancellationToken>>,
     /// The index of the Sentinel to ask first.
     first_sentinel: AtomicUsize,
@@ -140,6 +140,7 @@ impl Servers {
     async fn reach(&self, host: Address, access: &Access) -> Result<Session> {
         let Some(sentinel) = &self.options.sentinel else {
             let session = self.open(host, access).await?;
+            // With several hosts, refusing a replica lets the dialer go on to the primary.
             return if self.options.hosts.len() > 1 { refuse_replica(session).await } else { Ok(session) };
         };
         let (_, primary) = sentinel.query(host, access).await?;
@@ -224,7 +225,8 @@ impl Servers {
         let mut asked_at = SystemClock.now();
         let (mut session, mut named) = query_any().await?;
         while named == *primary {
-            // A Sentinel that is always slow must not cause new connections for each request.
+            // If this Sentinel has not replied after `hedge_delay`, all are asked, and the fastest replaces it. The delay
+            // includes the time of the last reply, so that one which is always slow causes no new connections each time.
             let hedge_delay = HEAD_START + (SystemClock.now() - asked_at);
             SystemClock.sleep(SENTINEL_INTERVAL).await;
             asked_at = SystemClock.now();

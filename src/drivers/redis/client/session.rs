@@ -54,7 +54,7 @@ pub(crate) struct Request<'a> {
     pub(crate) timeout: Duration,
     /// True after an `ASK` redirection: the command follows `ASKING`, on the server that is importing its slot.
     pub(crate) asking: bool,
-    /// True if the command is repeated for a while if its keys are on two servers of a cluster.
+    /// True if the command is repeated after `TRYAGAIN`, which a cluster replies while it moves the keys of a slot.
     pub(crate) waits_for_move: bool,
     /// The digest of the script, if the command is an `EVAL` and the user has `+evalsha`.
     pub(crate) digest: Option<&'a str>,
@@ -247,7 +247,8 @@ impl Digests {
     }
 }
 
-/// Asks for a script that does not exist. If the first messages found out instead, their repeats could be overtaken.
+/// Returns true if the user may run `EVALSHA`. Finds out by calling a script that does not exist. If the first messages
+/// found out instead, their repeats could be overtaken.
 ///
 /// The first probe has no key, because a key that the user may not access would be an entry in the `ACL LOG`, and
 /// would hide that the server is loading its data. Some servers refuse that before they look at the digest.
@@ -259,7 +260,7 @@ async fn accepts_digests(session: &Session) -> Result<bool> {
         if is_denied(&error) {
             break;
         }
-        // The last two are about the key, so the command itself has passed.
+        // `MOVED` and this `NOPERM` are about the key, so the command itself has passed.
         if reply.has(&["NOSCRIPT", "MOVED", "NOPERM"]) {
             return Ok(true);
         }
@@ -284,6 +285,7 @@ fn is_unknown_script(error: &Error) -> bool {
 #[derive(Default)]
 struct SentScripts {
     sent: Mutex<HashSet<String>>,
+    /// True once the server has denied `EVALSHA`. From then on, this socket sends the text of each script.
     is_denied: AtomicBool,
 }
 
@@ -319,6 +321,10 @@ impl SentScripts {
 type Wait = Shared<BoxFuture<'static, Result<()>>>;
 
 /// Whether a server had a replica when it was last asked.
+///
+/// `Online` lasts until no replica acknowledges a `WAIT`, and `INFO` then shows none. After `AbsentUntil`, the next
+/// publish asks again. A denial turns either into `Hidden`, which lasts as long as the socket. The status is not used if
+/// the URL has `wait_for_replicas`.
 #[derive(Clone, Copy)]
 enum ReplicaStatus {
     Online,
@@ -347,7 +353,7 @@ impl ReplicaStatus {
 /// A `WAIT` blocks all later commands. So only one runs at a time, and the publishes that end meanwhile share the next.
 pub(super) struct Replicas {
     server: Arc<Primary>,
-    /// The latest wait, and true once it was sent.
+    /// The latest wait, and true once it was sent. A sent one does not cover later writes, so those need a new one.
     latest: Mutex<Option<(Wait, Arc<AtomicBool>)>>,
 }
 
@@ -438,6 +444,7 @@ impl Primary {
         }
         match self.wait_for(1, timeout).await {
             Err(error) if is_denial(&error) => *self.status.lock() = ReplicaStatus::Hidden,
+            // The last replica has left, so there is none to wait for.
             Err(error) if error.kind() == ErrorKind::Unconfirmed && !self.find_replica().await? => {}
             waited => waited?,
         }

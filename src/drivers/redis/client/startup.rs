@@ -158,6 +158,7 @@ async fn inspect(
 ) -> Result<(bool, Option<InfoDict>)> {
     let link = connection.first.get().await?;
     let session = &link.session;
+    // A busy server keeps its link for the next attempt. After any other error, that attempt connects again.
     let lose = |error: &Error| {
         if !Reply::of(error).is_some_and(Reply::is_busy) {
             link.watch.lose(error.clone());

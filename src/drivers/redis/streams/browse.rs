@@ -9,6 +9,9 @@
 //! | `d <score> <hash>` | a delayed message for all groups |
 //! | `o <score> <hash>` | a delayed message only for this group |
 //! | `t <ticket>` | an admitted message of a keyed queue, as `keyed/state.lua` describes |
+//!
+//! `is_exclusive` means that this group is the only reader of a stream that windlass may trim (see `group`). It is unrelated
+//! to the exclusive queues of `claim` and `subscribe`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -95,6 +98,7 @@ async fn entries(connection: &Connection, key: &str, name: String) -> Result<Vec
 impl Queue {
     /// Returns a survey with only the numbers.
     pub(super) async fn count(&self) -> Result<Survey> {
+        // `last` is set if the entries after it are not yet in `ready`. `lag` is the server's estimate of their number.
         let (ready, delayed, in_flight, last, lag): (u64, u64, u64, Option<String>, Option<u64>) =
             self.run("stats", &self.script(&scripts::STATS)).await?;
         let mut survey =
@@ -172,6 +176,7 @@ impl Queue {
     pub(super) async fn scan(&self, mut visitor: Visitor<'_>) -> Result<()> {
         let is_delayed = visitor.part() == Part::Delayed;
         let is_in_flight = visitor.part() == Part::InFlight;
+        // The limit for the entries whose lease is over. They count as ready, so the other parts do not use them.
         let returning = if is_delayed || is_in_flight { 1 } else { visitor.left().min(MAX_RETURNING) };
         let (is_exclusive, main, retries, is_keyed): (bool, StreamScan, StreamScan, bool) =
             self.run("browse", self.script(&scripts::BROWSE).arg(returning)).await?;
@@ -301,6 +306,7 @@ impl Queue {
         let parts: &[_] = match visitor.part() {
             Part::Delayed => &["delayed"],
             Part::InFlight => &["in-flight"],
+            // The tickets whose lease is over, whose delay is over, that have their turn, and that wait for their key.
             _ => &["expired", "due", "ready", "line"],
         };
         for part in parts {

@@ -54,6 +54,7 @@ impl Checks {
         let has_reconnected = self.lost_connections.swap(lost, Ordering::Relaxed) != lost;
         if has_reconnected || !self.is_permitted.load(Ordering::Relaxed) {
             self.is_permitted.store(false, Ordering::Relaxed);
+            // `self.is_permitted` stays false if the probe fails or is cancelled, so the next check repeats it.
             let mut is_permitted = check_permissions(operation, queue, &mut findings).await?;
             if let Some(custom_dlq) = custom_dlq {
                 match check_writable(operation, custom_dlq).await {
@@ -108,7 +109,9 @@ async fn check_permissions(operation: &'static str, queue: &Queue, findings: &mu
         return Ok(true);
     }
     let text = format!("the user lacks permissions; add `{}` to its ACL rules", rules.join(" "));
+    // The flags are true if windlass may delete acked entries, and if this is also the only group of the stream.
     match queue.run::<(bool, bool)>(operation, &queue.short_script(&scripts::OWNER, &[])).await {
+        // The stream of another program is never trimmed.
         Ok((false, _)) if rules == ["+xtrim"] => Ok(true),
         Ok((_, true)) if rules.iter().all(|rule| OPTIONAL_RULES.contains(rule)) => {
             findings

@@ -4,6 +4,8 @@
 //! only acks. A stream entry cannot change, so a retry, a requeue or a dead letter adds a copy, and then removes the
 //! original.
 //!
+//! A token has a `lease` only if it is from a keyed queue, so that field also tells the two kinds of deliveries apart.
+//!
 //! A script can reach only one slot of a cluster. So a dead letter for a queue in another slot moves in separate steps,
 //! and a crash between them duplicates it.
 
@@ -60,18 +62,24 @@ impl RedisDriver {
     ) -> Self {
         let name = dead_letters.name.clone();
         let custom_dlq = options.dead_letter_queue.is_some().then_some(dead_letters);
+        // The scripts can reach a custom dead-letter queue only in the same slot. Otherwise, `queue.dead_letters` keeps its
+        // default, and `cross_slot_dead_letter` recognizes the case by that difference.
         if let Some(custom_dlq) = &custom_dlq
             && (!in_cluster || Slot::for_key(&custom_dlq.stream.key) == Slot::for_key(&queue.stream.key))
         {
             queue.dead_letters.clone_from(&custom_dlq.stream.key);
         }
-        // The first dead letter of an exclusive queue creates their queue.
+        // Joining creates only a default dead-letter queue that will be used. That of an exclusive queue is created by
+        // its first dead letter.
         let group = Group::new(custom_dlq.is_none() && !queue.is_owner && !options.discard_dead_letters);
         let receiver = Receiver::new(queue.clone(), group, reads);
         Self { receiver, trimmer, checks, queue, dead_letters: name, custom_dlq }
     }
 
-    /// Settles in one script. Repeats the actions whose entry, group or dead-letter queue is gone.
+    /// Settles in one script. All steps must be from a keyed queue, or all from a plain one.
+    ///
+    /// In a plain queue, the actions whose entry, group or dead-letter queue is gone get a second call. That one has
+    /// copies of their messages, and follows a new join if something was missing.
     async fn settle_together(&self, steps: &[&Step]) -> Result<Vec<Result<()>>> {
         steps.iter().for_each(|(token, action)| token.begin(action));
         if is_keyed(steps) {
@@ -118,6 +126,7 @@ impl RedisDriver {
         for (token, _) in steps {
             script.arg(&token.entry);
         }
+        // The reply is empty if all entries were pending.
         let acked: Vec<bool> = self.receiver.connections.queue().run("settle", &script).await?;
         let result = |index: usize| if acked.get(index) == Some(&false) { Err(self.stale()) } else { Ok(()) };
         Ok((0..steps.len()).map(result).collect())
@@ -148,6 +157,11 @@ impl RedisDriver {
     }
 
     /// Adds the arguments of one action for `settle.lua`. Adds none if it fails, so that the other actions can run.
+    ///
+    /// `changes` has the fields of the next entry, which replace those of the stored one. `copy` is sent only with
+    /// `with_copy`, and stands in for an entry that is gone. A renewal stores it as a delayed message until the lease
+    /// ends, so it counts one more unsettled delivery. Later actions find it there by its bytes, which must therefore be
+    /// the same in each call.
     async fn write(&self, script: &mut Cmd, (token, action): &Step, with_copy: bool) -> Result<()> {
         let Token { entry, is_retry, message: held, .. } = &**token;
         // Lua copies and hashes each string that it sees, so a script does not get a body that it reads anyway.
@@ -203,7 +217,8 @@ impl RedisDriver {
         ))
     }
 
-    /// Moves a dead letter in separate steps. The first one checks that the delivery has not ended.
+    /// Moves a dead letter in three steps: renews the lease, to check that the delivery has not ended, adds the dead letter,
+    /// and then acks the original.
     async fn move_across_slots(&self, token: &Arc<Token>, letter: &Message, target: &Queue) -> Result<()> {
         self.settle_one(token, Action::Extend).await?;
         let fields = message::copy(&self.with_group_header(letter), 1, 0)?;
@@ -284,6 +299,7 @@ impl Driver for RedisDriver {
         for part in Vec::from_iter(kinds.flat_map(|steps| steps.chunks(BATCH))) {
             settled.extend(self.settle_together(part).await.inspect_err(|error| self.checks.note(error))?);
         }
+        // Restores the order of the batch.
         let (mut settled, mut moved) = (settled.into_iter(), join_all(moves).await.into_iter());
         let result =
             |step| if self.cross_slot_dead_letter(step).is_some() { moved.next() } else { settled.next() };

@@ -34,12 +34,13 @@ pub(super) struct Group {
 
 #[derive(Default)]
 struct State {
+    /// True after the first join. If a later one has to create the group, it was lost, which is worth a warning.
     has_joined: bool,
     /// True if this was the only group of a stream whose acked entries windlass deletes.
     is_exclusive: bool,
     /// The last entry that the group has received.
     delivered: Option<String>,
-    /// An entry up to which the group has acked or skipped all.
+    /// An entry up to which the group has acked or skipped all. Only a join that finds nothing pending advances it.
     settled: Option<String>,
     /// The limit of a keyed queue, which a join restores with the group.
     max_per_key: Option<u32>,

@@ -24,6 +24,9 @@ use crate::source::{Body, DeadLetter, json};
 pub(super) const GROUP_HEADER: &str = "windlass-group";
 
 /// The fields of windlass. A retry, a dead letter and a redriven message have all of them.
+///
+/// `unsettled` counts the deliveries whose lease has expired. In an entry of another format, these names can have other
+/// meanings, so windlass adds `windlass-id`, `windlass-properties` and `windlass-unsettled` there instead.
 const OWN_FIELDS: [&str; 5] = ["id", "body", "properties", "attempt", "unsettled"];
 
 /// The field of a copy that lists the names of the producer's fields, as a JSON array.
@@ -62,6 +65,9 @@ pub(super) fn lacks_body(fields: &Fields, body: &Body) -> bool {
 }
 
 /// Returns true if the [`OWN_FIELDS`] in this entry have their usual meaning.
+///
+/// If the options take the body from other fields, only an entry with all five counts, such as a copy. Otherwise, a
+/// `body` field is enough, and so is the absence of any foreign field.
 fn has_own_format(fields: &Fields, body: &Body) -> bool {
     let is_copy = || OWN_FIELDS.iter().all(|name| has(fields, name));
     let is_own =
@@ -156,7 +162,7 @@ fn as_json(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| Value::from(bytes), Value::from)
 }
 
-/// Returns all [`OWN_FIELDS`] of a message that was received before, and the fields of its producer.
+/// Returns the fields of a copy: all [`OWN_FIELDS`], and then the fields of the message's producer.
 pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Fields> {
     let properties = json::write(&message.clone().with_id_origin())?.unwrap_or_else(|| "{}".into());
     let [attempt, unsettled] = [attempt, unsettled].map(|count| count.to_string().into());
@@ -166,7 +172,8 @@ pub(super) fn copy(message: &Message, attempt: u32, unsettled: u32) -> Result<Fi
     Ok(own.chain(ForeignFields::of(message).map(ForeignFields::for_copy).unwrap_or_default()).collect())
 }
 
-/// Returns the entry that another program has written, if a command publishes its message again.
+/// Returns the entry as another program has written it, for a message that a redrive, a move or an import publishes again.
+/// Adds only its id and its properties. `None` for any other message, and for one that was edited.
 pub(super) fn restore(message: &Message) -> Result<Option<Fields>> {
     let Some(foreign) = message.is_copy().then(|| ForeignFields::of(message)).flatten() else {
         return Ok(None);
@@ -290,10 +297,12 @@ impl ForeignFields {
     pub(super) fn of(message: &Message) -> Option<&Self> {
         let foreign = message.metadata::<Self>()?;
         let (body, values) = (message.body(), last_values(&foreign.fields));
+        // A field without a header is the one that has become the body.
         let is_kept = |(name, value): (&&[u8], &&Bytes)| match message.headers().get(&text(name)) {
             Some(header) => header.as_bytes() == Some(&value[..]),
             None => *value == body,
         };
+        // In a foreign entry, the body must still be one that `read` can make of these fields.
         let has_body = || {
             body.is_empty()
                 || values.values().any(|value| *value == body)
@@ -305,6 +314,7 @@ impl ForeignFields {
     /// Returns the fields to add to those of windlass.
     fn for_copy(&self) -> Fields {
         let last: BTreeMap<_, _> = self.fields.iter().map(|(name, _)| name).zip(0..).collect();
+        // No name is repeated or taken, so no list is needed.
         if !self.is_whole && last.len() == self.fields.len() {
             return self.fields.clone();
         }

@@ -28,7 +28,7 @@ impl Stream {
         Self { prefix: key.clone(), key, is_derived: true }
     }
 
-    /// Returns the stream with exactly this key.
+    /// Returns the stream with exactly this key. The key becomes the hash tag of the others, unless it has one in a cluster.
     pub(super) fn at(key: &str, in_cluster: bool) -> Self {
         let has_tag = || key.split_once('{').is_some_and(|(_, rest)| rest.find('}') > Some(0));
         let prefix = if in_cluster && has_tag() { key.to_owned() } else { format!("{{{key}}}") };
@@ -110,7 +110,7 @@ impl Stream {
         for_group(format!("{}.failures", self.prefix), group)
     }
 
-    /// Returns the key with the state of a group at its last sweep.
+    /// Returns the key with the state of a group at its last sweep (`sweep.lua`), which `dropped.lua` compares with.
     pub(super) fn swept(&self, group: &str) -> String {
         for_group(format!("{}.swept", self.prefix), group)
     }

@@ -143,7 +143,8 @@ fn fields<'a>(
     Ok(fields)
 }
 
-/// Returns the fields for a message from another program. A dead letter needs those of windlass, too.
+/// Returns the original fields of another program's message that a redrive, a move or an import publishes again. In a
+/// dead-letter queue, it needs those of windlass, too. `None` if the usual fields apply.
 fn restore(queue: &Queue, message: &Message) -> Result<Option<Fields>> {
     if message.is_copy() && is_dead_letter_queue(&queue.name) && ForeignFields::of(message).is_some() {
         return message::copy(message, 1, 0).map(Some);

@@ -49,7 +49,8 @@ pub(super) struct Queue {
 impl Queue {
     /// Returns the command that runs a script, with the keys and the arguments of `queue.lua`.
     ///
-    /// The scripts address these keys by position, and `claimed.lua` expects the owner last.
+    /// The scripts address these keys by position, and `claimed.lua` expects the owner last. `ARGV[1]` to `ARGV[3]` are the
+    /// group, the lease in milliseconds, and 1 for `Body::Standard`. So the arguments that a caller adds start at `ARGV[4]`.
     pub(super) fn script(&self, script: &str) -> Cmd {
         let Self { stream, group, .. } = self;
         let keys = [
@@ -154,6 +155,7 @@ impl Queue {
             // The group would mark this stream as ours, so that is left to the first source.
             Err(error) if Reply::of(&error).is_some_and(|reply| reply.says(&["Invalid stream ID"])) => Ok(()),
             Err(error) if Reply::of(&error).is_none() => Err(error),
+            // Any other reply is taken to mean that the stream is missing.
             _ => self.create_group(&self.stream.key, &["0", "MKSTREAM"]).await,
         }
     }
@@ -179,6 +181,7 @@ impl Queue {
 
     /// Returns an error if the stream keeps its entries for other programs.
     async fn check_deletion(&self) -> Result<()> {
+        // The first flag is `is_own`: windlass may delete the acked entries of this stream.
         match self.run::<(bool, bool)>("delete queue", &self.short_script(&scripts::OWNER, &[])).await {
             Ok((false, _)) => Err(Error::new(ErrorKind::Unsupported, "delete queue").with_message(format!(
                 "other applications may read the stream {:?}, so windlass will not delete it; to allow that, \

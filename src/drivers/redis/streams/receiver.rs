@@ -10,6 +10,11 @@
 //!   second.
 //!
 //! While messages wait for their keys, a fetch also [carries the acks](AckPiggyback) that free them.
+//!
+//! A *keyed* queue limits the messages in flight for each key (see `scripts/keyed/state.lua`), and any other is *plain*. An
+//! operator can convert a queue at any time. The *retries* are the group's own stream, for the messages that only it
+//! receives again. The *signal* is a stream that announces new delayed messages. A *sweep* is the step of a fetch that
+//! requeues the messages whose delay or lease is over.
 
 use std::future::pending;
 use std::pin::pin;
@@ -95,6 +100,9 @@ pub(super) struct Receiver {
 }
 
 /// The facts that one fetch leaves for the next.
+///
+/// A fetch that leaves no ready message sets `forecast`. The wait that follows takes it, and either waits with it, or moves
+/// it to `long_poll` and returns at once. The next fetch takes `long_poll`, and then waits on the server.
 #[derive(Default)]
 struct State {
     /// The state of the queue, if the last fetch has left no ready message.
@@ -105,17 +113,20 @@ struct State {
     last_delivered: Option<String>,
     /// Set by a wait that leaves its work to the next fetch.
     long_poll: Option<Forecast>,
-    /// True if the last fetch has found messages.
+    /// True if the last fetch has found messages. Only then does the next one read directly.
     is_busy: bool,
-    /// True if the next fetch is likely to find entries, and unlikely to need a sweep.
+    /// True if the next fetch tries `quick_fetch.lua` first, because it is likely to find a backlog and to need no sweep.
     is_quiet: bool,
     /// Changes with each fetch, so that neither retries nor new entries hold up the others.
     starts_with_retries: bool,
+    /// True if the caller depends on the order of the messages.
     is_ordered: bool,
+    /// Forbids direct reads until then. Set when one starts, and cleared only if it succeeds.
     direct_paused_until: Option<Instant>,
 }
 
 impl State {
+    /// Returns true if a fetch without acks can be skipped, because the one just before found all keys busy.
     fn would_find_nothing(&self) -> bool {
         self.awaits_acks && self.forecast.as_ref().is_some_and(Forecast::is_fresh)
     }
@@ -149,6 +160,7 @@ impl Receiver {
             return Ok(Vec::new());
         }
         self.state().awaits_acks = false;
+        // A long poll carries no acks, because they would wait behind its blocked read.
         let fetched = if let Some(forecast) = long_poll.filter(|_| acks.is_none())
             && let Some(time) = forecast.long_poll_time(&self.queue)
             && let Some(dedicated) = self.connections.dedicated()
@@ -161,6 +173,7 @@ impl Receiver {
         self.state().is_busy = has_messages;
         self.connections.note_fetch(has_messages);
         match fetched {
+            // The group or its stream is gone. Joining creates the group again, or reports the missing queue.
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 self.state().forecast = None;
                 self.group.join("receive", &self.queue).await.map(|_| Vec::new())
@@ -176,6 +189,8 @@ impl Receiver {
         if awaits_acks { self.piggyback.offer(leases).await } else { None }
     }
 
+    /// Sends a blocking `XREAD` and a fetch on the same connection, in that order. The server runs the fetch as soon as the
+    /// read ends. An interrupt ends the read early, and still returns the messages of the fetch.
     async fn long_poll(
         &self,
         dedicated: &Dedicated,
@@ -247,7 +262,7 @@ impl Receiver {
         Ok(Vec::new())
     }
 
-    /// Returns `None` if the queue is plain.
+    /// Fetches from a keyed queue, and sends `acks` with that. Returns `None` if the queue is plain.
     async fn read_keyed(
         &self,
         queue: &Queue,
@@ -255,6 +270,7 @@ impl Receiver {
         acks: Option<Acks>,
     ) -> Result<Option<Deliveries>> {
         let mut script = queue.script(&scripts::KEYED_FETCH);
+        // `false` fills the place of `starts_with_retries`, so that `sweep.lua` finds `is_owner` where a plain fetch has it.
         script.arg(limits.max).arg(limits.bytes).arg(false).arg(queue.is_owner);
         for lease in acks.iter().flat_map(|acks| &acks.leases) {
             script.arg(&lease[..]);
@@ -262,7 +278,8 @@ impl Receiver {
         let fetched = match queue.run::<Option<KeyedFetched>>("receive", &script).await {
             Ok(fetched) => fetched,
             Err(error) => {
-                // A refusal comes before the acks, which may still succeed alone.
+                // Without a reply, the acks may have run, so their owner gets the error. A refusal comes before the acks,
+                // so they are dropped here, and their owner sends them alone.
                 if let Some(acks) =
                     acks.filter(|_| matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::Timeout))
                 {
@@ -286,7 +303,7 @@ impl Receiver {
         Ok(Some(entries.map(|(entry, lease)| self.deliver(entry, false, Some(lease))).collect()))
     }
 
-    /// Returns `None` if the queue is keyed.
+    /// Fetches from a plain queue. Returns `None` if the queue is keyed.
     async fn read_plain(&self, queue: &Queue, mut limits: Fetch) -> Result<Option<Deliveries>> {
         let direct = self.for_direct_reads();
         let direct_size = direct.as_ref().map(|_| DIRECT_MIN_SIZE);
@@ -308,6 +325,7 @@ impl Receiver {
             messages
                 .extend(entries.into_iter().map(|entry| self.deliver(entry, index < retries.len(), None)));
         }
+        // The script stops reading the stream at its first large entries, and leaves the rest to a direct read.
         if !new.is_empty()
             && limits.max > 0
             && limits.bytes > 0
@@ -318,6 +336,7 @@ impl Receiver {
             messages.extend(entries.into_iter().map(|entry| self.deliver(entry, false, None)));
         }
 
+        // The group remembers its position in the stream, in case it must be created again. The retries have other ids.
         let last =
             messages.last().filter(|(_, token)| !token.is_retry).map(|(_, token)| token.entry.as_str());
         let forecast = forecast.map(|reported| Forecast::new(reported, queue));
@@ -466,6 +485,7 @@ impl Forecast {
 
     /// Waits until a fetch may find something, or has work to do. Cancel safe.
     async fn wait(&self, queue: &Queue, connections: &Connections) {
+        // Once `has_changed` has seen that the group has acked everything, no lease can end, so `lease_end` is ignored.
         let has_pending = AtomicBool::new(true);
         let lease_ends = async {
             sleep_until(self.lease_end).await;
@@ -477,6 +497,8 @@ impl Forecast {
             let (groups, has_earlier) = try_join(queue.groups("wait"), self.has_earlier_delay(queue)).await?;
             let Some(own) = groups.iter().find(|state| state.name == queue.group) else { return Ok(true) };
             has_pending.store(own.pending > 0, Ordering::Relaxed);
+            // A fetch is due if a delay ends sooner than known, another reader or an operator has moved the group, a
+            // consumer was deleted (perhaps with pending entries), the stream can be trimmed, or a connection was lost.
             Ok(has_earlier
                 || own.last_delivered_id != self.ids[0]
                 || own.consumers < self.consumers
@@ -572,6 +594,7 @@ async fn read_without_script(
         let executed: Option<(GroupRead,)>;
         (executed, obstacles) =
             link.send_all("receive", watch_obstacles(&mut read_transaction(queue, count), queue)).await?;
+        // Either a watched key has changed, which aborts the transaction, or the stream has no new entry.
         let Some((Some(((_, read),)),)) = executed else { break };
 
         let received = read.len();
@@ -596,14 +619,15 @@ fn read_transaction(queue: &Queue, count: usize) -> Pipeline {
     commands
 }
 
-/// Counts the keys that forbid a plain read, and aborts the next transaction if one appears.
+/// Counts the keys that forbid a plain read, and aborts the next transaction if one appears. These are the limit of a keyed
+/// queue, and the owner of an exclusive queue, unless that is this source.
 fn watch_obstacles<'a>(commands: &'a mut Pipeline, queue: &Queue) -> &'a Pipeline {
     let mut keys = vec![queue.stream.limit()];
     keys.extend((!queue.is_owner).then(|| queue.stream.owner()));
     commands.cmd("WATCH").arg(&keys).ignore().cmd("EXISTS").arg(&keys)
 }
 
-/// Acks that a fetch may send. Dropping them leaves that to their owner.
+/// Acks that a fetch may send. If it drops them, their owner (the settlement that has offered them) sends them itself.
 struct Acks {
     leases: Vec<Bytes>,
     results: oneshot::Sender<Result<Vec<bool>>>,
@@ -636,6 +660,7 @@ impl AckPiggyback {
         if let Some(finished) = within(&SystemClock, PIGGYBACK_TIMEOUT, &mut finished).await {
             return finished.ok();
         }
+        // Withdraws the offer. If a fetch has already taken it, this waits for the results of that fetch.
         drop(self.take());
         finished.await.ok()
     }

@@ -2,6 +2,7 @@
 //!
 //! A broker has one [`SharedReads`], which assigns each source's [`SharedListener`] to a [`SharedRead`]. That has one
 //! connection, and repeats its `XREAD` for the streams of all its [`Members`]. Each `XREAD` is a *round*.
+//! A *member* is the record of one source in a read: its streams, and the last entry that it knows in each.
 //!
 //! Without an admin command, only closing its connection ends a blocked read, so adding a source takes a new
 //! connection. A source therefore stays in its read while it handles a single message: the next round starts behind
@@ -88,6 +89,7 @@ impl SharedReads {
 
 /// The rounds for some sources. Dropping it closes their connection.
 struct SharedRead {
+    /// The hash slot of all its keys. `None` if they may have any slots.
     slot: Option<Slot>,
     members: Arc<Members>,
     round: Mutex<Option<Round>>,
@@ -146,6 +148,7 @@ impl Members {
         connection.link(&self.key).await?;
         let (joined, earliest_end) = (self.joined.notified(), after(SystemClock.now(), MIN_ROUND));
         let (keys, ids) = self.streams();
+        // A new member is not in this `XREAD`, so the round ends, and the next one starts on a new connection.
         let replacement = async {
             joined.await;
             SystemClock.sleep_until(earliest_end).await;
@@ -163,6 +166,7 @@ impl Members {
         };
         match reply {
             Some(news) => news.iter().for_each(|news| self.for_each(|member| member.note(news))),
+            // Another server may have taken over.
             None => self.remove_all(),
         }
         Ok(connection)
@@ -189,6 +193,16 @@ struct Member {
     status: Status,
 }
 
+/// The state of a member. Rounds and the source change it under the member's lock.
+///
+/// ```text
+/// UpToDate   -> HasEntries   a round finds an entry
+/// HasEntries -> UpToDate     a wait of the source ends because of that
+/// HasEntries -> Removed      a round finds another entry first
+/// any        -> Removed      a round fails, or another server may have taken over
+/// ```
+///
+/// `Removed` is final. It ends the current wait, and the next one joins as a new member.
 #[derive(Clone, Copy, PartialEq)]
 enum Status {
     UpToDate,

@@ -17,7 +17,8 @@ pub(super) struct Token {
     pub(super) entry: String,
     /// True if the entry is among the retries of the group, and not in the stream of the queue.
     pub(super) is_retry: bool,
-    /// Identifies the delivery in a keyed queue, where a message keeps its entry.
+    /// Identifies the delivery in a keyed queue, where a message keeps its entry: its member of the sorted set `leases` (see
+    /// `scripts/keyed/state.lua`). `None` in a plain queue.
     pub(super) lease: Option<Bytes>,
     /// The delivered message. A settlement sends it as a copy if the entry has been trimmed.
     pub(super) message: Message,
@@ -38,7 +39,9 @@ impl Token {
         self.settlements.fetch_add(ends_delivery(action).into(), Ordering::Relaxed);
     }
 
-    /// Returns true if no earlier action can have ended the delivery. The engine starts none after the lease.
+    /// Returns true if no earlier action can have ended the delivery. Call it after `begin` has counted `action` itself.
+    ///
+    /// An expired lease needs no check here, because the engine starts no action after it.
     pub(super) fn is_held(&self, action: &Action) -> bool {
         self.settlements.load(Ordering::Relaxed) <= u32::from(ends_delivery(action))
     }
