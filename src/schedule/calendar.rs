@@ -21,7 +21,8 @@ pub(super) const HOUR: i64 = 3_600_000;
 /// Has room for a list of all values in each field.
 const LONGEST_EXPRESSION: usize = 1_000;
 
-/// The time whose offset aligns short intervals. In 1970, some zones still had other minutes than today.
+/// The time whose UTC offset aligns short intervals: the start of 2026. In 1970, the offsets of some zones still had other
+/// minutes than today.
 const ALIGNED_AT: i64 = 1_767_225_600_000;
 
 /// The times as the program has given them.

@@ -159,9 +159,11 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Begins at `now`, or before the latest tick since the first deploy, which no process may have published.
+    /// Begins just before the latest tick, because no process may have published it. Begins at `now` if that tick is too
+    /// old, or is not after `since`, the first start of the schedule in any process.
     fn new(calendar: Calendar, since: i64, fixed_window: Option<Duration>, now: i64) -> Self {
-        // Only the queue knows whether that tick was missed. The other half of its window is for clocks and slow publishes.
+        // Publishing that tick again is safe only while the queue still remembers its deduplication key. So this goes back
+        // by half of a fixed window at most, and leaves the other half for clock skew and slow publishes.
         let catch_up = fixed_window.map_or(CATCH_UP, |window| CATCH_UP.min(length(window) / 2));
         let latest = calendar.last_between(since.max(now - catch_up), now);
         let mut cursor = Self { calendar, done: now, next: None, following: None };
@@ -177,12 +179,14 @@ impl Cursor {
 
     /// Moves past the ticks that are too old to run at `now`. Returns the first of them, if there are any.
     fn skip_old(&mut self, now: i64) -> Option<i64> {
-        // A clock that is set back repeats nothing. But one that was days ahead must not silence the schedule for that long.
+        // If the clock is set back, the cursor stays, so that no tick is repeated. But if the clock was days ahead, that
+        // would silence the schedule for as long, so the cursor follows it then.
         if self.done > now + STEP_BACK {
             self.move_to(now);
         }
         let first = self.next.filter(|tick| *tick <= now - GRACE)?;
         let latest = self.calendar.last_between(self.done.max(now - CATCH_UP), now);
+        // Keeps the latest tick, and all that are younger than `GRACE`. If `first` is that latest one, nothing is skipped.
         self.move_to(latest.map_or(now, |tick| (tick - 1).min(now - GRACE)));
         (first <= self.done).then_some(first)
     }

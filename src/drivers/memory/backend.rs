@@ -266,7 +266,8 @@ impl Backend for Connection {
                 if keying == Keying::SingleConsumer {
                     return found.choose_single_consumer(queue, is_new).map(|()| Some(1));
                 }
-                // A queue from a test stands for the one that the program creates.
+                // A plain queue becomes keyed here: one from a test stands for the queue that the program creates. Only one
+                // from `create_queue` stays plain, if the broker stores the keys itself, and so needs `convert_queue`.
                 if found.max_per_key().is_none() && (!found.is_from_create_queue || keying != Keying::Stored)
                 {
                     found.convert(Some(max_per_key), keying);

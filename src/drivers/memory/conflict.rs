@@ -16,7 +16,10 @@ pub(super) fn check_exchange(declared: &ExchangeSpec, existing: &ExchangeSpec) -
     check_argument(declared, "alternate-exchange", &declared.arguments, &existing.arguments)
 }
 
-/// Compares the variant of the declaration whose defaults the existing queue has.
+/// Returns an error if RabbitMQ would refuse to declare a queue that exists with other settings.
+///
+/// windlass adds default arguments to a quorum queue, and does without them if the existing queue lacks them. So this
+/// compares the first of the `variants` whose added arguments the existing queue has.
 pub(super) fn check_queue(declared: &QueueSpec, existing: &QueueSpec) -> Result<()> {
     let has_defaults = |variant: &&QueueSpec| {
         let mut added = variant.added_arguments().iter();

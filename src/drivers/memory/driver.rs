@@ -32,6 +32,7 @@ const OTHER_BROKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The relation of a source to its queue.
 pub(super) enum Access {
+    /// Any number of sources may consume the queue.
     Shared,
     /// The source owns the queue of a claim or of a subscription.
     Claimed,
@@ -56,12 +57,14 @@ pub(crate) struct MemoryDriver {
     source: u64,
     /// The facts from the opening of the source.
     facts: SourceFacts,
-    /// Shared with the queue. If the queue has another one, it was deleted and created again.
+    /// Shared with the queue. Its address also identifies the queue: if the queue of this name has another `Arc`, it was
+    /// deleted and created again.
     disconnects: Arc<Disconnects>,
     /// Shared with the queue: the deliveries below this number have reached the program.
     received_before: Arc<AtomicU64>,
     /// The number of the last fetched delivery, which gives this source its rank in the rotation.
     last_delivery: AtomicU64,
+    /// The state of the keys at the last fetch.
     keys: LastKeyFacts,
     leaves_order_to_consumer: bool,
 }
@@ -345,6 +348,8 @@ impl Driver for MemoryDriver {
             // Created before the queue is read, so that no change in between is missed.
             let changed = self.shared.changed.notified();
             let now = self.shared.clock.now();
+            // Sleeps only while this source may fetch nothing. It also returns if the queue is gone, or if messages have
+            // begun or ceased to wait for their key, because only a fetch reports those to the engine.
             let due = match self.shared.lock().queue(&self.queue) {
                 Ok(queue)
                     if queue.fetch_share(rank) == 0

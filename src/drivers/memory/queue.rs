@@ -686,6 +686,8 @@ impl Queue {
     }
 
     /// Changes the limit for each key, and groups the messages again. `None` makes the queue a plain one.
+    ///
+    /// Messages in flight stay active, even beyond the new limit. All others are admitted again, oldest first.
     pub(super) fn convert(&mut self, limit: Option<u32>, keying: Keying) {
         if limit == self.key_groups.limit() {
             return;

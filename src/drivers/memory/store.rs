@@ -4,8 +4,24 @@
 //! moves dead letters. What happens inside one queue is in [`Queue`]. `backend.rs` calls the store for a `Broker`, and
 //! `driver.rs` for a source.
 //!
-//! A queue can come from three places, which [`QueueSettings`] records: from a test (`MemoryBroker::queue`), from
-//! `create_queue`, or from a topology.
+//! Exchanges, bindings and declarations follow the rules of RabbitMQ, and a broadcast topic is an exchange, too. The store
+//! does not check whether the imitated broker supports an operation, because `backend.rs` has done that.
+//!
+//! # Kinds of queues
+//!
+//! The origin of a queue decides its [`QueueSettings`], and the dead-letter queue that is created with it:
+//!
+//! | origin | method | settings | dead-letter queue |
+//! |---|---|---|---|
+//! | a test (`MemoryBroker::queue`) | `create` | `Undecided`, until a topology declares it | `<name>.dlq` |
+//! | `create_queue`, `create_keyed_queue` | `create_standard` | `Standard`, or later `Keyed` | `<name>.dlq` |
+//! | a topology (`Broker::declare`) | `declare_queue` | `Declared` | `<name>.dlq`, if windlass adds that default |
+//! | `Broker::claim` | `create_exclusive` | `Undecided` | `<name>.dlq` |
+//! | `Broker::subscribe` | `create_exclusive` | `Undecided` | one for all subscribers of the topic |
+//!
+//! The last two are *exclusive*: they belong to one source, and are deleted when it closes. A topology can declare an
+//! exclusive queue, too. Until its source opens, that is *reserved* for the connection that has declared it. A
+//! `connection` argument is the number of a `Connection` in `backend.rs`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +59,7 @@ pub(super) struct Store {
     clock: Arc<dyn Clock>,
     queues: BTreeMap<String, Queue>,
     exchanges: Exchanges,
-    /// The state of each shared rate limit, by its name.
+    /// The state of each shared rate limit, by its name. This `Schedule` has nothing to do with cron schedules.
     pub(super) limits: BTreeMap<String, Schedule>,
     /// The number of subscriptions so far, which makes the names of their queues unique.
     subscriptions: u64,
@@ -80,7 +96,8 @@ impl Store {
         self.queues.get_mut(name).ok_or_else(|| missing("find queue", name))
     }
 
-    /// Returns a queue, after applying the delays, leases and expirations that have ended by `now`.
+    /// Returns a queue, after applying the delays, leases and expirations that have ended by `now`. A dead-letter queue also
+    /// gets the messages that have expired in its origin.
     pub(super) fn queue_at(&mut self, now: Instant, name: &str) -> Result<&mut Queue> {
         self.collect_expired(name, now);
         let queue = self.queue(name)?;
@@ -111,6 +128,7 @@ impl Store {
             let key = key_for_all_messages(topic, &exchange.spec.kind)?;
             exchange.bind("subscribe", BindingSpec::queue(name, topic, key))?;
         }
+        // RabbitMQ reserves names that start with `amq.`, so `subscriber_stem` renames such a topic there.
         let dead_letters = match topic {
             Some(topic) if self.kind.facts.system == "rabbitmq" => dead_letter_queue(&subscriber_stem(topic)),
             _ => dead_letter_queue(topic.unwrap_or(name)),
@@ -135,6 +153,7 @@ impl Store {
         self.exchanges.unbind_everywhere(name);
     }
 
+    /// Adds a copy of a message to each of the queues that `route` has returned. Errors from `fail_next` do not apply here.
     pub(super) fn publish_to_each(
         &mut self,
         queues: &BTreeSet<String>,
@@ -151,8 +170,8 @@ impl Store {
         self.queues.get(name).is_some_and(|queue| queue.is_in_flight(delivery))
     }
 
-    /// Carries out an action of the engine on a delivery from the queue `name`. Returns `Stale` if the delivery has
-    /// ended.
+    /// Carries out an action of the engine on a delivery from the queue `name`. `delivery` is the number that `Queue::fetch`
+    /// has returned with the message. Returns `Stale` if the delivery has ended, or the queue is gone.
     ///
     /// `store_letter` stores the copy for [`Action::DeadLetter`]. It runs before the original is removed, so after any
     /// other error the message is still in flight, and is not lost.
@@ -172,6 +191,7 @@ impl Store {
         if !queue.is_in_flight(delivery) {
             return Err(stale());
         }
+        // An error that a test has injected with `fail_next` takes the place of the action.
         let mut result = queue.check_fault(match action {
             Action::Remove => Operation::Ack,
             Action::Requeue => Operation::Requeue,
@@ -184,7 +204,8 @@ impl Store {
         }
         // `store_letter` has borrowed the whole store.
         let queue = self.queue(name)?;
-        // The history also shows failed actions, and needs the delivery, so this comes before the delivery ends.
+        // The history also shows failed actions, so this comes before `result?`. It reads the message in flight, so it
+        // must also come before `finish_delivery`.
         queue.record(delivery, action, result.as_ref().err().map(Error::kind), now);
         result?;
         queue.finish_delivery(delivery, action, now);
@@ -218,6 +239,8 @@ impl Store {
         topology.queues().iter().try_for_each(arguments::check_queue)?;
         topology.exchanges().iter().try_for_each(|spec| self.declare_exchange(spec))?;
         topology.queues().iter().try_for_each(|spec| self.declare_queue(spec, connection))?;
+        // After all declarations, so that a dead-letter queue in the topology gets its own settings, and not the standard
+        // ones. Bindings come last, because both of their ends must exist.
         for spec in topology.queues() {
             self.add_dead_letter_queue(spec);
         }
@@ -240,6 +263,7 @@ impl Store {
         }
     }
 
+    /// Creates a queue from a topology, or gives its settings to an `Undecided` one. Compares any other with `spec`.
     pub(super) fn declare_queue(&mut self, spec: &QueueSpec, connection: u64) -> Result<()> {
         let kind = self.kind;
         self.create_alone(&spec.name, QueueSettings::Undecided).declare(&kind, spec, connection)
@@ -259,6 +283,7 @@ impl Store {
         }
     }
 
+    /// Adds a binding from a topology. Unlike `bind`, it fails if the exchange is missing.
     fn declare_binding(&mut self, spec: &BindingSpec) -> Result<()> {
         let has_destination = match &spec.destination {
             Destination::Exchange(name) => self.exchanges.find(name).is_some(),
@@ -281,12 +306,12 @@ impl Store {
         }
     }
 
-    /// Moves the messages that have expired in a queue to its dead-letter queue, which is called `dead_letters`. Does
-    /// nothing for any other name.
+    /// Fills the dead-letter queue `dead_letters`, such as `orders.dlq`, with the messages that have expired in its origin,
+    /// `orders`. Does nothing if that is not the name of an existing dead-letter queue, so callers may pass any name.
     ///
-    /// As on RabbitMQ, a queue with the settings of `create_queue` dead-letters its expired messages. A [`Queue`]
-    /// cannot reach another one, so it keeps them until this is called, which must happen before the dead letters are
-    /// read.
+    /// As on RabbitMQ, a queue dead-letters its expired messages if it is from `create_queue`, or from a topology with the
+    /// default dead-letter queue. A [`Queue`] cannot reach another one, so it keeps them until this is called, which must
+    /// happen before the dead letters are read.
     pub(super) fn collect_expired(&mut self, dead_letters: &str, now: Instant) {
         let Some(name) = origin_of(dead_letters).filter(|_| self.queues.contains_key(dead_letters)) else {
             return;
@@ -297,6 +322,7 @@ impl Store {
         let wall = self.clock.wall();
         let Some(queue) = self.queues.get_mut(dead_letters) else { return };
         for (message, end) in expired {
+            // The dead letter is dated at the expiry `end`, and not at this call, which can be much later.
             let at = wall.checked_sub(now.saturating_duration_since(end)).unwrap_or(wall);
             let record = DeadLetter::new(cause_of_death("expired"), message.attempt(), name, at);
             queue.publish(&record.write_to(&message), end);
@@ -368,6 +394,7 @@ struct Exchange {
 }
 
 impl Exchange {
+    /// Adds a binding, unless the same one exists. Refuses one that RabbitMQ would refuse for this type of exchange.
     fn bind(&mut self, operation: &'static str, binding: BindingSpec) -> Result<()> {
         match &*self.spec.kind {
             "headers" => check_match_mode(&binding)?,
@@ -409,6 +436,7 @@ fn check_queue_type(spec: &QueueSpec) -> Result<()> {
     }
 }
 
+/// Refuses a binding to a headers exchange if its `x-match` argument has an unknown value.
 fn check_match_mode(binding: &BindingSpec) -> Result<()> {
     let Some(mode) = binding.arguments.get(MATCH_MODE) else { return Ok(()) };
     if matches!(mode.as_str(), Some("all" | "any" | "all-with-x" | "any-with-x")) {

@@ -1,7 +1,8 @@
 //! Lists queues, and counts and reads their messages without a lease, for the tools.
 //!
-//! In a keyed queue, a message that waits for its key is *parked*: its `due_at` is [`PARKING`] too late. So the
-//! statements here treat the two ranges of times separately.
+//! In a keyed queue, a message that waits for its key is *parked*: [`PARKING`] is added to its `due_at`, so that no fetch
+//! sees it (see `keyed.rs`). It still counts as ready or delayed. So a scan makes a second pass over the parked times, and
+//! `STATS` compares them with `now() + PARKING`. A *level* is a priority above 0.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -26,7 +27,10 @@ const CONVERTING: &str = "the queue is being converted, so consumers receive no 
 
 const LIST: &str = concat!("SELECT name FROM ", live_queues!());
 
-/// Recognizes a message that waits for its key by its time alone.
+/// Counts the messages of the queue `$1`, and returns the ages of the oldest ones in seconds. `$2` is `PARKING` in seconds.
+///
+/// A message `is_in_line` if it is parked and its real time has come, so that it waits only for its key. One counts as a
+/// retry if it has a later attempt, or was delivered before and is delayed again.
 const STATS: &str = concat!(
     "
 SELECT
@@ -50,8 +54,15 @@ const OLDEST: &str = "
 SELECT extract(epoch FROM now())::float8 - extract(epoch FROM due_at)::float8 FROM windlass.messages
 WHERE queue = $1 AND due_at <= now() AND leased_until <= now() ORDER BY due_at, number LIMIT 1";
 
-/// Returns up to `$2` messages that follow the position `$3`, `$4`, until they have `$5` bytes. They are parked by `$6`
-/// seconds, and come before the time `$7`. The column `is_listed` is true for a message that an earlier page has had.
+/// Returns the next page of the messages that meet the conditions. `Section::scan` binds the same values to each variant:
+///
+/// - `$1`: the queue.
+/// - `$2` and `$5`: the number of messages, and of body bytes, at which the page ends.
+/// - `$3` and `$4`: the `due_at` and the `number` of the last row of the previous page.
+/// - `$6`: the offset of the times in this pass, in seconds: 0 or `PARKING`.
+/// - `$7`: the latest `due_at` of this pass, in seconds since the Unix epoch.
+/// - `$8`: the priorities that earlier sections have listed. The column `is_listed` is true for their messages.
+/// - `$9`: the priority for `READY_AT_LEVEL`.
 macro_rules! page {
     ($($condition:expr),+; is_listed: $is_listed:expr) => {
         concat!("
@@ -73,7 +84,8 @@ macro_rules! is_due {
     };
 }
 
-/// `$8` has the priorities that are already listed. Leaving them out here could read a whole queue in one statement.
+/// Marks the messages that are already listed, for the caller to skip. Filtering them out here could make one statement
+/// read a whole queue.
 const READY: &str = page!(
     "queue = $1", is_due!(), "leased_until <= now()";
     is_listed: concat!("cardinality($8) > 0 AND (", priority!(), " = ANY($8)) IS TRUE")
@@ -86,7 +98,7 @@ const DELAYED: &str = page!("queue = $1", "due_at > now() + make_interval(secs =
 
 const LEVELS: &str = concat!("WITH ", levels!(), " SELECT level FROM levels WHERE head_due_at <= now()");
 
-/// The smallest page behind one whose messages were all listed before.
+/// The smallest size of the next page if all messages of a page were already listed, so that skipping them is quick.
 const SKIPPING_PAGE: usize = 1_000;
 
 pub(super) async fn list(connection: &Connection) -> Result<Vec<ListedQueue>> {
@@ -105,7 +117,9 @@ pub(super) async fn survey(connection: &Connection, queue: &str) -> Result<Surve
         if keys.max_per_key == 1 && keys.oldest.is_some() {
             keys.retrying = keyed::retrying(connection, queue).await?;
         }
-        // Without a consumer, no message is unparked.
+        // Without a consumer, no message is unparked, so a keyed queue can have a backlog in which `OLDEST` finds nothing.
+        // That shows as overdue notes while messages wait for their key. Both must hold: `None` is less than any `Some`, so
+        // `min` returns `None` if either is missing, or else the shorter wait.
         survey.oldest_other =
             survey.oldest_other.max(keyed::unattended_for(connection, queue).await?.min(keys.oldest));
     }
@@ -161,6 +175,7 @@ pub(super) async fn scan(
     let (page, levels) = match visitor.part() {
         Part::Delayed => (DELAYED, Vec::new()),
         Part::InFlight => (IN_FLIGHT, Vec::new()),
+        // A dead-letter queue is listed in the order of arrival, whatever the priorities are.
         _ if options.dead_letters_of(queue) == queue => (READY, Vec::new()),
         _ => (READY, ready_levels(connection, queue).await?),
     };

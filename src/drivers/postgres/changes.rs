@@ -29,6 +29,7 @@ pub(super) async fn apply(
 /// Takes one step in the redrive of a dead letter, which is leased while its copy is published. Returns false if the
 /// row is gone, or for [`Hold::Take`], if it is already leased.
 pub(super) async fn hold(connection: &Connection, queue: &str, step: Hold, key: &StorageKey) -> Result<bool> {
+    // `$1` is the queue, `$2` the number of the message, and `$3` the length of the lease in milliseconds.
     let statement = match step {
         Hold::Take => {
             "UPDATE windlass.messages SET leased_until = now() + $3 * interval '1 ms'

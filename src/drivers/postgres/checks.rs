@@ -53,7 +53,8 @@ const INSPECT: &str = concat!(
     has_any_column_privilege('windlass.queues', 'INSERT') AS may_create"
 );
 
-/// Returns the oldest holder of dead rows. The server hides the age of the transactions of other users.
+/// Returns the session, prepared transaction or replication slot that has kept vacuum from removing dead rows for longest.
+/// The server hides the age of the transactions of other users.
 ///
 /// Each snapshot is as old as the oldest transaction that has written, in any database. So that one wins a tie.
 const HOLDER: &str = "
@@ -121,10 +122,12 @@ impl Checks<'_> {
                      `target_session_attrs` if it is set"
                         .to_owned()
                 }
+                // All grants are there, and dead letters are discarded, or their queue exists or can be created when needed.
                 ("", _) if *discards || is("has_dead_letters") || is("may_create") && !is_chosen => {
                     return Ok((choose_key(found, findings), Index::of(found)));
                 }
-                // A source that is open goes on, because only its dead letters fail.
+                // A missing dead-letter queue is an error only if the program has named it, and the source is just opening.
+                // Otherwise the source goes on, because only its dead letters fail.
                 ("", _) if !is_chosen || !is_first => {
                     let text = format!(
                         "the dead-letter queue \"{dead_letters}\" does not exist, so dead letters will stay \

@@ -7,6 +7,20 @@
 //! The statements that lease messages are here, and follow the rules in [`statements`](super::statements), which has
 //! those that settle. A fetch may start behind dead rows ([`head`](super::head)), takes higher priorities first
 //! ([`priorities`](super::priorities)), and in a keyed queue first promotes parked messages ([`keyed`]).
+//!
+//! # The parameters of a fetch
+//!
+//! The macros here are parts of the five `BY_*` statements, to which `FetchQuery::run` binds these values:
+//!
+//! - `$1`: the queue.
+//! - `$2` and `$4`: the number of messages, and of bytes, at which the fetch ends.
+//! - `$3`: the lease in seconds.
+//! - `$5`: true if the source owns an exclusive queue.
+//! - `$6`: true if the index for priorities may be used.
+//! - `$7` to `$9`, for all but `BY_TIME`: the `Head`, which is the place behind the dead rows where the scan starts. They
+//!   are its `due_at`, its `number`, and the numbers of the messages before it that were leased, and may have returned.
+//! - `$10` to `$12`, only for `BY_LEVEL_AFTER_HEADS`: the same as arrays, with a position for each priority (or *level*)
+//!   from 255 down to 1.
 
 use std::cmp::Reverse;
 use std::collections::hash_map::{Entry, HashMap};
@@ -89,6 +103,9 @@ FROM target LEFT JOIN leased ON true ORDER BY due_at, number"))
 }
 
 /// Locks the first ready messages among those of a condition. The server locks each one only when it is read.
+///
+/// `was_locked` is true if the lease of a message has expired, and another transaction has locked the row since it was
+/// written. `fetch` extends such a lease by a second, instead of delivering the message.
 macro_rules! lock {
     ($($condition:expr),+ $(; order: $order:expr)?) => {
         concat!("
@@ -125,6 +142,7 @@ macro_rules! start {
     };
 }
 
+/// The condition for the messages of the queue behind the position in `start`.
 macro_rules! after_start {
     () => {
         "queue = $1 AND (due_at, number) > ((SELECT due_at FROM start), (SELECT number FROM start))"
@@ -291,6 +309,8 @@ impl PostgresDriver {
         if let Some(bookmark) = &self.bookmark {
             return lease_behind(bookmark, &request, head).await;
         }
+        // Tries the cheaper statement unless priorities are known to be in use. If it finds one, it leases nothing, and
+        // the statement for priorities follows.
         if !self.priorities.are_in_use() && head.is_none_or(|head| head.levels.is_none()) {
             let rows = request.by_time(head).await?;
             if !self.priorities.note_fetch(&rows) {
@@ -309,7 +329,8 @@ impl PostgresDriver {
         }
     }
 
-    /// Takes over what a fetch has found out about the keys. Ends the next wait if there is more to promote.
+    /// Stores what a fetch has found out about the keys. Makes the next fetch start at once if there is more to promote, or
+    /// if this fetch has promoted nothing, because the source did not know yet that the queue needs it.
     fn follow_keys(&self, settings: keyed::Settings, promotion: &Promotion) {
         self.keys.set(KeyFacts::of_broker(settings.max_per_key, promotion.has_waiting));
         self.head_tracker.set_keyed(settings.max_per_key.is_some());
@@ -433,6 +454,7 @@ impl PostgresDriver {
             None => self.try_settle(&batch).await?,
         };
         for pause in LOCKED_PAUSES_MS {
+            // A renewal is not repeated, because no other consumer can receive a locked message.
             let waits = |index: &usize| {
                 states[*index] == DeliveryState::Locked && !matches!(batch[*index].1, Action::Extend)
             };
@@ -549,7 +571,8 @@ impl Driver for PostgresDriver {
     }
 
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
-        // An empty fetch would only delay the acks that free the keys. Each change ends the wait that follows.
+        // After a keyed queue was drained, this fetch would find nothing, and only delay the acks that free the keys. No
+        // message is missed, because each settlement or new message ends the wait that follows.
         if self.is_drained.swap(false, Relaxed) {
             return Ok(Vec::new());
         }
@@ -573,6 +596,7 @@ impl Driver for PostgresDriver {
 
     async fn settle(&self, batch: &[(Token, Action)]) -> Result<Vec<Result<()>>> {
         let settled = self.settle_all(batch).await;
+        // A requeued message keeps its place, which is before the bookmark.
         if batch.iter().any(|(_, action)| matches!(action, Action::Requeue)) {
             self.bookmark.iter().for_each(Bookmark::clear);
         }
@@ -583,6 +607,7 @@ impl Driver for PostgresDriver {
             }
             settled => settled,
         };
+        // A settlement may have freed a key, and only a fetch promotes its next message.
         if self.promotes.load(Relaxed) {
             self.watcher_handle.wake();
         }
@@ -596,7 +621,9 @@ impl Driver for PostgresDriver {
     }
 
     async fn prefetch(&self, Credit { limits, .. }: Credit) -> Result<()> {
-        // In a keyed queue, a skipped message is only late, because it holds its key.
+        // A fetch that starts at a head can miss a message for a while, so an ordered source must not skip dead rows. It
+        // may in a keyed queue, where a missed message still blocks its key, and is only late. A source of dead letters
+        // skips rows with its bookmark anyway.
         self.head_tracker
             .set_skipping(!limits.ordered || self.keys.get().keeps_order() || self.bookmark.is_some());
         Ok(())

@@ -32,10 +32,12 @@ const FULL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two full probes, for each dead row. Reading the row takes a few percent of that.
 const PAUSE_PER_ROW: Duration = Duration::from_micros(10);
 
-/// Scans the rows of a condition in an index up to the first ready message, but not into the last `$5` seconds.
-/// Returns the position before that, and the leased messages on the way.
+/// Scans the rows of a condition in an index up to the first ready message, or the 1,000th live one, but not into the last
+/// `$5` seconds. Returns the position before that, and the leased messages on the way (`passed`).
 ///
-/// The server computes the columns from left to right, and reads `live` only as far as they need it.
+/// No statement can see dead rows. But the server counts the index entries that it reads, so their number is `read_after`
+/// minus `read_before`, less the live rows. That works because the server computes the columns from left to right, and
+/// reads `live` only as far as they need it.
 macro_rules! probe {
     ($index:literal, $condition:expr) => {
         concat!("
@@ -58,7 +60,8 @@ SELECT
     };
 }
 
-/// Starts at the position `$2`, `$3`. Also returns the messages among `$4` that still exist.
+/// Probes the queue `$1` from the position `$2`, `$3`. `$4` has the leased messages of the previous head, and `remaining`
+/// returns those that still exist.
 const PROBE: &str = concat!(
     probe!("messages_due", "queue = $1 AND (due_at, number) > ($2::timestamptz, $3)"),
     ", ARRAY(SELECT number FROM windlass.messages WHERE number = ANY($4) ORDER BY number) AS remaining"
@@ -77,7 +80,8 @@ SELECT
     pg_stat_get_xact_tuples_returned(to_regclass('windlass.messages_priority')) AS read_after"
 );
 
-/// Probes each priority from its position in `$2` and `$3`, or from its start if those are empty.
+/// Like `PROBE`, with a row for each priority (or *level*) from 255 down. Starts each from its position in `$2` and `$3`, or
+/// from its beginning if those are empty. Only the first row has `remaining`, so that no message is returned twice.
 const PROBE_LEVELS: &str = concat!(
     "
 SELECT surveyed.*, ARRAY(
@@ -226,6 +230,9 @@ impl TrackerState {
     }
 
     /// Returns the start of the probe that is due, and true if that is the start of the queue.
+    ///
+    /// A probe is due if the head needs its regular full probe, if many messages were fetched since the last probe, or if
+    /// one `is_wanted` and the interval has passed. Without a head, each probe is a full one.
     fn begin(&mut self, now: Instant) -> Option<(Arc<Head>, bool)> {
         if self.must_not_skip {
             self.head = None;
@@ -266,6 +273,7 @@ impl HeadTracker {
             let timing = self.lock().timing();
             let (head, dead) = Box::pin(start.probe_with_levels(connection, queue, timing, index)).await?;
             let mut state = self.lock();
+            // Only a full probe counts all dead rows, so only it can show that no head is needed.
             state.head = (!is_full || dead >= MANY_DEAD_ROWS).then(|| Arc::new(head));
             if is_full {
                 state.next_full =

@@ -3,6 +3,10 @@
 //! A message with a key is *parked* until its key has a free slot (its `turn`): its `due_at` is [`PARKING`] too late,
 //! so no fetch sees it. Each change to a key leaves a row in `windlass.notes`. `windlass.promote` reads these notes,
 //! and unparks the next messages of their keys.
+//!
+//! The column `turn` is 0 for a message that has its slot, 1 for one in the *line* of those that wait, and 2 for a delayed
+//! one that has not joined the line yet. A *conversion* changes the limit of an existing queue. `windlass.promote` carries
+//! it out in steps, and fetches deliver nothing until it has ended. In all statements, `$1` is the queue.
 
 use std::time::Duration;
 
@@ -34,6 +38,8 @@ const BUSIEST: &str = "
 SELECT message_key, count(*) FROM windlass.messages WHERE queue = $1 AND message_key IS NOT NULL
 GROUP BY message_key ORDER BY count(*) DESC, message_key LIMIT $2";
 
+/// Returns the key whose line has waited longest behind a retry, and that wait. `$2` is `PARKING` in seconds.
+///
 /// Reads each row once. With stale statistics, a join could scan the table for each key.
 const RETRYING: &str = "
 SELECT message_key, date_part('epoch', now()) + $2 - date_part('epoch', min(due_at) FILTER (WHERE turn = 1)) AS wait

@@ -18,16 +18,19 @@ use crate::error::{Error, ErrorKind, Result};
 
 const OPERATION: &str = Reservation::OPERATION;
 
-/// Locks the row with the last slot. It is a statement of its own, so that the next one sees all earlier reservations.
+/// Creates or locks the row `$1`, which has the last slot. `WHERE false` locks an existing row without changing it. This
+/// is a statement of its own, so that the next one sees all earlier reservations.
 const LOCK: &str =
     "INSERT INTO windlass.limits VALUES ($1, 0) ON CONFLICT (name) DO UPDATE SET last_slot = 0 WHERE false";
 
 const RESERVE: &str = include_str!("limits/reserve.sql");
 
+/// Returns the microseconds that are left of the pause in the row `$1`. They are negative if it has ended.
 const READ_PAUSE: &str = "
 SELECT coalesce(max(last_slot), 0) - (extract(epoch FROM clock_timestamp()) * 1000000)::bigint
 FROM windlass.limits WHERE name = $1";
 
+/// Makes the pause in the row `$1` last for at least `$2` microseconds from now, and returns the time that is left.
 const EXTEND_PAUSE: &str = "
 WITH clock AS (SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS moment)
 INSERT INTO windlass.limits SELECT $1, moment + $2 FROM clock

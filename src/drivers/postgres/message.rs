@@ -1,4 +1,4 @@
-//! Converts between messages and rows.
+//! Converts between messages and rows, and defines the `Token` with which a delivery is settled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,7 +65,7 @@ impl Token {
         self.is_claimed() && !self.state.is_dead_lettered.load(Ordering::Relaxed)
     }
 
-    /// Returns the argument for `windlass.ack`.
+    /// Claims the delivery, so that the driver's ack no longer deletes it. Returns the argument for `windlass.ack`.
     pub(super) fn claim(&self) -> String {
         self.state.claimed.store(true, Ordering::Relaxed);
         format!("{}.{}", self.number, self.delivery)

@@ -16,6 +16,8 @@ macro_rules! files {
     ($folder:literal: $($name:literal)+) => { concat!($("\n", include_str!(concat!($folder, "/", $name, ".sql"))),+) };
 }
 
+/// Wraps parts of PL/pgSQL in one block, which declares the variables that the files share. It does nothing if the schema
+/// is newer than the highest `$version`.
 macro_rules! script {
     ([$($version:literal)+] $($part:expr),+) => {
         concat!(
@@ -57,6 +59,9 @@ $schema$;
     };
 }
 
+/// Defines `STEPS` and two scripts from one list: `SCRIPT` for the whole schema, and `QUEUE_COLUMNS`, which `scripts` runs
+/// ahead of it. Each line has a version, a file in `migrations`, and the other fields of a `Step`. The last line must have
+/// the highest version.
 macro_rules! migrations {
     ($($version:literal $file:literal, locks: $locks:literal, is_required: $is_required:literal;)+) => {
         const STEPS: &[Step] = &[$(Step { version: $version, locks: $locks, is_required: $is_required }),+];

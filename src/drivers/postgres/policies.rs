@@ -4,7 +4,10 @@ use tokio_postgres::Row;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// The column `without_policy`: the first of these tables that has no policy for its command.
+/// The column `without_policy`: a table on which row-level security is active, and no policy allows the user its command.
+///
+/// `$tables` and `$commands` are array literals of the same length. The commands are the codes of `pg_policy.polcmd`: `r`
+/// for `SELECT`, `w` for `UPDATE`, `d` for `DELETE`, and `*` for all. The role 0 is `PUBLIC`.
 macro_rules! without_policy {
     ($tables:literal, $commands:literal) => {
         concat!(

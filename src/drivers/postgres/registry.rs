@@ -1,6 +1,11 @@
 //! Stores the owners of exclusive queues in the columns of `windlass.queues`.
 //!
-//! An owner is a part of the row of its queue, so no statement of another program can leave it with a later queue.
+//! An owner keeps its queue by renewing `expires_at`. An expired queue counts as missing, and the next sweep deletes it,
+//! unless its source is still open and *revives* it first. `drivers::shared::exclusive` decides when to call these methods.
+//! The owner is stored in the row of its queue, so it cannot carry over to a later queue with the same name, whichever
+//! program deletes the row.
+//!
+//! In the statements for one owner, `$1` is the queue, `$2` the owner, `$3` the lease in seconds, and `$4` the topic.
 
 use std::sync::Arc;
 
@@ -56,6 +61,7 @@ const IS_OWNER: &str = concat!("SELECT FROM windlass.queues WHERE ", is_owned!()
 /// It also clears the owner, so that a late renewal cannot revive the queue.
 const EXPIRE: &str = "UPDATE windlass.queues SET owner = '', expires_at = least(expires_at, now()) WHERE name = $1 AND owner = $2";
 
+/// Takes one step in deleting the expired queue `$1`, or all of them for `NULL`. Returns true if another step is needed.
 const REMOVE_EXPIRED: &str = "SELECT windlass.remove_expired($1)";
 
 /// Uses the connection of the broker, so an exclusive queue needs no separate one.

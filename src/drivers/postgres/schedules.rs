@@ -15,6 +15,9 @@ use crate::error::Result;
 
 const OPERATION: &str = "start schedule";
 
+/// Stores the expiry `$3`, in milliseconds, under the key `$2` of the queue `$1`, unless the stored one has the same
+/// checksum. Returns the expiry that the row has afterwards, or no row if the queue is missing.
+///
 /// The update also runs if it changes nothing, because a `SELECT` would not see the row of a concurrent insert.
 const REGISTER: &str = concat!(
     "INSERT INTO windlass.keys AS used SELECT name, $2, to_timestamp($3 / 1000.0) FROM ",

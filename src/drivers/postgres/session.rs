@@ -113,6 +113,7 @@ impl Server {
         };
         if let Some(second) = second.filter(|_| result.as_ref().is_err_and(may_try_again)) {
             let again = log_in(config.ssl_mode(second), &tls, &self.waiters).await;
+            // If the server refuses this transport, the first error says more.
             if !again.as_ref().is_err_and(refuses_transport) {
                 result = again;
             }
@@ -262,6 +263,7 @@ pub(super) struct Session {
     /// Keeps the requests of one transaction together.
     sending: Mutex<()>,
     is_cancelled: AtomicBool,
+    /// False behind a pooler. Empty until the first call of `is_direct`.
     is_direct: OnceCell<bool>,
     prepared: Prepared,
 }
@@ -311,6 +313,8 @@ impl Session {
             false => self.client.batch_execute(script).await,
         };
         let mut all = pin!(join3(frame(&*profile.begin), work, frame("COMMIT")));
+        // The first poll sends `BEGIN`, the work and `COMMIT`. Only that poll takes the lock, so that no request of another
+        // thread lands inside this transaction.
         let mut sending = Some(&self.sending);
         let (begun, done, committed) = poll_fn(|context| {
             let _sending = sending.take().map(|sending| sending.lock());

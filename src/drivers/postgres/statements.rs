@@ -44,6 +44,9 @@ impl RowKey {
 }
 
 /// A statement, written for [`RowKey::Ctid`].
+///
+/// The variant for `RowKey::Number` comes from replacing text in `by`. So a statement must spell `ONLY `, `ctid` and the
+/// test of `xmax` exactly as there, and must use no other system column.
 pub(super) struct Statement {
     by_ctid: &'static str,
     by_number: OnceLock<String>,

@@ -27,10 +27,14 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the queues among `$1` that have a message for a consumer, or do not exist. Returns all of them if the server
-/// has become read-only, because a fetch then fails, and leaves that server.
+/// Returns the queues among `$1` whose sources should fetch. Its four conditions are, in their order:
 ///
-/// `$2` and `$3` have the position of each head, and `$4` the leased messages before any of them.
+/// 1. The server has become read-only. A fetch then fails, and leaves that server.
+/// 2. The queue has a ready message behind its head, the place where scans start (see `head.rs`). `$2` and `$3` have the
+///    `due_at` and the `number` of each head.
+/// 3. The queue is missing, is being converted to a plain one, or is keyed and `$has_notes`, so that a fetch may find
+///    messages to promote (see `keyed.rs`).
+/// 4. One of the messages `$4`, which lie before the heads and were leased, is ready again.
 macro_rules! poll {
     ($has_notes:literal) => {
         concat!(
@@ -56,8 +60,8 @@ WHERE current_setting('transaction_read_only')::bool OR (
     };
 }
 
-/// Calls no function, so plain queues need no grant for one. It wakes the sources of a keyed queue, which then switch to
-/// the other statement.
+/// Calls no function, so plain queues need no grant for one. It always wakes the sources of a keyed queue, which then
+/// switch the broker to `POLL_WITH_NOTES`.
 const POLL: &str = poll!("true");
 const POLL_WITH_NOTES: &str = poll!("windlass.noted_since(name) IS NOT NULL");
 

@@ -1,9 +1,27 @@
-//! Lists queues, and counts and reads their messages without a lease.
+//! Lists queues, and counts and reads their messages without a lease, for the tools.
 //!
 //! A long queue is read in short transactions. So consumers go on meanwhile, and the write-ahead log can start again.
 //!
-//! In a keyed queue, a message that waits for its key is *parked*: its `due_at` is [`PARKING`] too large. So the
-//! statements run once for each of the two ranges of times. "Urgent" messages are those with a priority above 0.
+//! In a keyed queue, a message that waits for its key is *parked*: [`PARKING`] is added to its `due_at`, so that no fetch
+//! sees it (see `keyed.rs`). It still counts as ready or delayed. So counts and scans make two passes: one over the times
+//! below `PARKING`, and one over the parked times, which they compare with `now + PARKING`. The `OLDEST*` statements run
+//! once, with the real time.
+//!
+//! An *urgent* message has a priority above 0, and a row in `windlass_priorities`.
+//!
+//! # The statements of a scan
+//!
+//! `READY`, `DELAYED`, `URGENT`, `OTHERS` and `IN_FLIGHT` read the next page, in the order of `due_at` and `number`. Most
+//! have two statements: one for the remaining rows with the last `due_at`, and one for later times. With a single one,
+//! SQLite would read all earlier rows of that `due_at` again for each page. `page` binds the same values to all of them:
+//!
+//! - `?1`: the queue.
+//! - `?2`: the current time.
+//! - `?3`, called `range` in the code: for `URGENT`, the priority. For the others, the offset of the times in this pass,
+//!   which is 0 or `PARKING`.
+//! - `?4` and `?5`: the `due_at` and the `number` of the last row of the previous page.
+//!
+//! A statement accepts five values only if it mentions `?5`, which is the only purpose of `?5 = ?5`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +39,16 @@ use crate::broker::backend::{Part, Presence, StorageKey, Survey, Visitor};
 use crate::broker::{ListedQueue, QueueStats};
 use crate::error::Result;
 
+/// Selects the queues that have not expired by the time `?1`.
 const LIST: &str = "SELECT name FROM windlass_queues WHERE expires_at IS NULL OR expires_at > ?1";
 
-/// Finds the end of the next part of a count.
+/// Returns the `due_at` that lies 20,000 messages after `?2` in the queue `?1`. One transaction counts up to there.
 const BOUNDARY: &str = "
 SELECT due_at FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 AND due_at > ?2
 ORDER BY due_at LIMIT 1 OFFSET 20000";
 
-/// Counts the due, the delayed and the leased messages with a `due_at` above `?2` and up to `?3`, at the time `?4`.
+/// Counts the due, the delayed and the leased messages of the queue `?1` with a `due_at` above `?2` and up to `?3`, at the
+/// time `?4`. The due ones include the leased ones.
 const COUNT: &str = "
 SELECT
     (SELECT count(*) FROM windlass_messages INDEXED BY windlass_messages_due
@@ -38,15 +58,18 @@ SELECT
     (SELECT count(*) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number)
         WHERE ends_at > ?4 AND queue = ?1 AND due_at > ?2 AND due_at <= min(?3, ?4))";
 
+/// Returns the `due_at` of the oldest message in the queue `?1` that a fetch could take at the time `?2`.
 const OLDEST: &str = "
 SELECT due_at FROM windlass_messages INDEXED BY windlass_messages_due LEFT JOIN windlass_leases USING (number)
 WHERE queue = ?1 AND due_at <= ?2 AND coalesce(ends_at, 0) <= ?2 ORDER BY due_at, number LIMIT 1";
 
+/// Returns the earliest `due_at` among the messages of the queue `?1` that are leased at the time `?2`.
 const OLDEST_IN_FLIGHT: &str = "
 SELECT min(due_at) FROM windlass_leases CROSS JOIN windlass_messages NOT INDEXED USING (number)
 WHERE ends_at > ?2 AND queue = ?1";
 
-/// Looks at the messages in flight, and at the first ones that are ready or delayed, because it must read their rows.
+/// Returns the earliest publish time among the retried messages of the queue `?1`. No index has `attempt`, so it reads
+/// only a sample of rows: those with a lease, the first 100 that are due at the time `?2`, and the first 1,000 later ones.
 const OLDEST_RETRY: &str = "
 SELECT min(stored_at) FROM windlass_messages NOT INDEXED WHERE queue = ?1 AND attempt > 1 AND number IN (
     SELECT number FROM windlass_leases
@@ -60,19 +83,22 @@ SELECT min(stored_at) FROM windlass_messages NOT INDEXED WHERE queue = ?1 AND at
     )
 )";
 
-/// The messages behind the position `?4`, `?5`. With one statement, SQLite would pass all earlier ones of the same time.
-/// They are parked by `?3`. Some values are named only so that all statements take the same ones.
+/// The messages that are due and not leased, whatever their priority is.
 const READY: &[&str] = &[
     select_ready!("due_at = ?4 AND number > ?5"),
     select_ready!("due_at > ?4 AND due_at <= ?2 + ?3 AND ?5 = ?5"),
 ];
+
+/// The messages that are not due yet. The second statement has no upper bound, so `page` stops it at the parked times.
 const DELAYED: &[&str] = &[READY[0], select_ready!("due_at > max(?2 + ?3, ?4) AND ?5 = ?5")];
 
-/// Those of [`READY`] with the priority `?3`, and those without one.
+/// The ready messages with the priority `?3`, except for parked ones.
 const URGENT: &[&str] = &[
     select_urgent!("urgent.due_at = ?4 AND urgent.number > ?5"),
     select_urgent!("urgent.due_at > ?4 AND urgent.due_at <= ?2 AND ?5 = ?5"),
 ];
+
+/// The ready messages without a priority. Replaces `READY` in the first pass if `URGENT` has listed the rest.
 const OTHERS: &[&str] = &[
     select_ready!("due_at = ?4 AND number > ?5 AND number NOT IN (SELECT number FROM windlass_priorities)"),
     select_ready!(
@@ -80,6 +106,7 @@ const OTHERS: &[&str] = &[
     ),
 ];
 
+/// The leased messages. Because of `?3 = 0`, the pass over the parked times returns none.
 const IN_FLIGHT: &[&str] = &["
 SELECT number, due_at, attempt, unsettled, id, properties, body, ends_at
 FROM windlass_messages JOIN windlass_leases USING (number) WHERE number IN (
@@ -105,6 +132,7 @@ pub(super) async fn list(database: &Database) -> Result<Vec<ListedQueue>> {
     }
 }
 
+/// Counts a queue in ranges of `due_at`, each in its own transaction. So the result is no snapshot of a busy queue.
 pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats> {
     let (queue, mut start) = (Arc::<str>::from(queue), i64::MIN);
     let (mut ready, mut delayed, mut in_flight) = (0, 0, 0);
@@ -128,8 +156,8 @@ pub(super) async fn stats(database: &Database, queue: &str) -> Result<QueueStats
 
 /// Counts the due, the delayed and the leased messages with a `due_at` above `start` and up to `end`.
 ///
-/// Parked messages are counted apart, against a time that is just as late. Both counts share a transaction, because they
-/// would miss a message that is unparked between them.
+/// Runs `COUNT` for the unparked and for the parked times in that range. Both runs share a transaction, because they would
+/// miss a message that is unparked between them.
 fn count_part(transaction: &Transaction<'_>, queue: &str, start: i64, end: i64) -> Outcome<(i64, i64, i64)> {
     let mut count = transaction.prepare(COUNT)?;
     let free = (queue, start, end.min(PARKING), transaction.now);
@@ -146,7 +174,9 @@ pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
         let in_flight: Option<i64> =
             transaction.prepare(OLDEST_IN_FLIGHT)?.query_row((&queue, now), |row| row.get(0))?;
         let keys = keyed::count(transaction, &queue)?;
-        // Without a consumer, no message is unparked.
+        // Only a fetch unparks messages. So without a consumer, a keyed queue can have a backlog in which `OLDEST` finds
+        // nothing. That shows as overdue work for a fetch (`next_due`) while messages wait for their key (`oldest`). Both
+        // must hold: `None` is less than any `Some`, so `min` returns `None` if either is missing, or else the shorter wait.
         let unattended = age(keyed::next_due(transaction.connection, &queue)?, now)
             .min(keys.as_ref().and_then(|keys| keys.oldest));
         let oldest_other = age(in_flight, now).max(unattended);
@@ -163,6 +193,7 @@ pub(super) async fn survey(database: &Database, queue: &str) -> Result<Survey> {
     survey.await
 }
 
+/// Returns the time since `time`, or `None` if that is missing or in the future.
 fn age(time: Option<i64>, now: i64) -> Option<Duration> {
     now.checked_sub(time?)?.try_into().ok().map(Duration::from_millis)
 }
@@ -210,7 +241,8 @@ async fn scan_urgent(database: &Database, queue: &str, visitor: &mut Visitor<'_>
     Ok(highest.is_some())
 }
 
-/// Visits the messages of some statements, whose `?3` is `range`: a priority, or [`PARKING`] for the parked ones, or else 0.
+/// Visits all messages that `statements` select, with one transaction for each page. `range` is their `?3`: a priority
+/// for `URGENT`, and otherwise 0, or [`PARKING`] for the pass over the parked times.
 async fn scan_range(
     database: &Database,
     queue: &str,
@@ -235,6 +267,7 @@ async fn scan_range(
     }
 }
 
+/// Reads up to `wanted` rows after a position, and stops early once they have `PAGE_BYTES`. An empty page ends the pass.
 fn page(
     transaction: &mut Transaction<'_>,
     statements: &[&str],
@@ -253,6 +286,7 @@ fn page(
             && let Some(row) = rows.next()?
         {
             let stored = Stored::read(row)?;
+            // The rows are sorted by time, so all further ones are parked, too, and do not belong to this pass.
             if range != PARKING && stored.due_at >= PARKING {
                 break;
             }

@@ -1,4 +1,6 @@
 //! Deletes, expedites and leases waiting messages by their numbers, for the tools. No source is involved.
+//!
+//! In the statements, `?1` is the number of a message, `?2` its queue, and `?3` the current time.
 
 use super::database::{Call, Database};
 use super::transaction::Access;
@@ -9,6 +11,7 @@ const DELETE: &str = "
 DELETE FROM windlass_messages WHERE number = ?1 AND queue = ?2
 AND NOT EXISTS (SELECT 1 FROM windlass_leases WHERE number = ?1 AND ends_at > ?3)";
 
+/// Ends the delay of a message. If that waits for its key, a trigger in `keyed/schema.sql` parks it again.
 const RUN_NOW: &str =
     "UPDATE windlass_messages SET due_at = ?3, delay = 0 WHERE number = ?1 AND queue = ?2 AND due_at > ?3";
 
@@ -36,7 +39,7 @@ pub(super) async fn apply(
     let changed = database.run(Call::new(operation, Access::Durable), move |transaction| {
         transaction.check_queue(operation, &queue)?;
         let now = transaction.now;
-        // A deletion can free a key.
+        // Wakes the sources after a deletion, too, because that can let the next message of a key through.
         transaction.waiters.wake_at(&queue, now);
         numbers.iter().map(|number| Ok(transaction.execute(statement, (number, &queue, now))? as u64)).sum()
     });

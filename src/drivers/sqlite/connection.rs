@@ -26,10 +26,12 @@ pub(super) struct File {
     pub(super) connection: Connection,
     /// `None` until the first write, and in memory.
     wal: Option<Wal>,
-    /// The file that was opened, and then its log. Empty in memory.
+    /// The paths that `check_not_moved` watches: first the database file, and from the first write on, its log. Empty in
+    /// memory.
     identities: Vec<(PathBuf, Option<Identity>)>,
-    /// True if commits wait for the disk.
+    /// True while `PRAGMA synchronous` is `FULL`, so that commits wait for the disk. `begin` changes it as needed.
     is_durable: bool,
+    /// True once the file or its log was moved, replaced or deleted. All later transactions fail.
     has_moved: bool,
 }
 
@@ -260,6 +262,8 @@ fn check_mount(Options { path, is_single_host, .. }: &Options) -> Outcome<()> {
     Ok(())
 }
 
+/// Classifies the innermost mount that contains `path`. `mounts` is the text of `/proc/self/mounts`, whose lines start
+/// with the device, the mount point (with `\040` for a space) and the type of the file system.
 fn find_mount(mounts: &str, path: &Path) -> Mount {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);

@@ -23,10 +23,12 @@ use crate::error::{Error, Result};
 /// The timeout for the calls of a source. The engine gives up after 10 s, and would not know the cause.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// An `expires_at` of 0 marks a queue whose deletion has begun.
+/// Selects the owners of the exclusive queues that have expired by the time `?1`. Leaves out an `expires_at` of 0, which
+/// marks a queue whose deletion has begun.
 const EXPIRED_OWNERS: &str =
     "SELECT owner FROM windlass_queues WHERE expires_at BETWEEN 1 AND ?1 AND owner IS NOT NULL";
 
+/// Gives the expired queue `?1` a new lease from the time `?2`.
 const REVIVE: &str = "UPDATE windlass_queues SET expires_at = ?2 + lease WHERE name = ?1";
 
 /// The description of a call: its name for errors, the transaction that it needs, and its timeout.
@@ -99,7 +101,8 @@ impl Database {
         let may_revive = matches!(access, Access::Write | Access::Durable) && !self.owners.is_empty();
         let owners = may_revive.then(|| Arc::clone(&self.owners));
         let work = move |transaction: &mut Transaction<'_>| {
-            // No publish, fetch, renewal or sweep may take a queue of this broker's own sources for expired.
+            // An exclusive queue expires if its renewal is late, even if its source is still open. Such queues of this
+            // broker are renewed first, so that no publish, fetch, renewal or sweep treats them as deleted.
             if let Some(owners) = &owners {
                 revive(transaction, owners)?;
             }

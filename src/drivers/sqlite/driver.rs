@@ -5,6 +5,9 @@
 //!
 //! A lease is a row in `windlass_leases`, with the random `delivery` of its fetch. A settlement takes effect only if
 //! that is still the one of its [`Token`], so a late one cannot touch a message that was delivered again.
+//!
+//! `migrations/1_tables.sql` describes the columns. A message is *claimed* if its handler has called `sqlite::claim`, to
+//! ack it in its own transaction.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,6 +45,7 @@ const LARGEST_JOB: usize = 1_000;
 /// The retry delays of messages whose handler called `claim` and succeeded, but did not commit the ack.
 const UNCOMMITTED: Backoff = Backoff::new(Duration::from_secs(1)).with_max(Duration::from_secs(60));
 
+/// Selects the messages of the queue `?1` that are ready at the time `?2`. `URGENT` selects those with the priority `?3`.
 const READY: &str = select_ready!("due_at <= ?2");
 
 const URGENT: &str = select_urgent!("urgent.due_at <= ?2");
@@ -55,7 +59,10 @@ const END_LEASE: &str = "DELETE FROM windlass_leases WHERE number = ?1 AND deliv
 
 const DELETE: &str = "DELETE FROM windlass_messages WHERE number = ?1";
 
-/// A requeue within the lease does not count as an unsettled delivery. `?4` is the stored end of a lease that still holds.
+/// Ends the delivery `?2` of the message `?1` at the time `?3`.
+///
+/// The fetch has counted the delivery as unsettled, and a requeue within the lease takes that back. `?4` is the `ends_at`
+/// of a lease that this source still holds according to `InFlight`, even if that time has passed, or else `NULL`.
 const REQUEUE: &str = "
 UPDATE windlass_leases SET delivery = NULL, ends_at = 0, unsettled = unsettled - (ends_at > ?3 OR ends_at IS ?4)
 WHERE number = ?1 AND delivery = ?2";
@@ -66,6 +73,8 @@ const MARK: &str = "
 UPDATE windlass_messages SET attempt = ?2, properties = ?3
 WHERE number = ?1 AND (attempt IS NOT ?2 OR properties IS NOT ?3)";
 
+/// Turns the message `?1` into a retry or a dead letter: puts it in the queue `?2`, due `?4` ms after the time `?3`, with
+/// the attempt `?5`. Its properties become `?7`, unless `?6` is true.
 const MOVE: &str = "
 UPDATE windlass_messages
 SET queue = ?2, due_at = ?3 + ?4, delay = ?4, attempt = ?5, properties = CASE WHEN ?6 THEN properties ELSE ?7 END
@@ -314,7 +323,8 @@ impl Source {
         Ok(rows)
     }
 
-    /// Returns the corrected lease of a message that looks ready, although this source still holds it.
+    /// Returns a lease with a corrected `stored_end` if a message looks ready in the file, although this source still holds
+    /// it (see `InFlight`). The fetch then stores that lease, instead of delivering the message a second time.
     fn running_lease(&self, transaction: &Transaction<'_>, stored: &Stored) -> Option<Lease> {
         let ends_at = stored.ends_at?;
         let now = SystemClock.now();
@@ -343,6 +353,7 @@ impl Source {
         transaction.repair_times_once(queue)?;
         let (keys, may_fetch) = keyed::promote(transaction, queue)?;
         self.keys.set(keys);
+        // A conversion is under way. Each fetch takes one step of it, so the next one must start at once.
         if !may_fetch {
             self.woken.notify_one();
             return Ok(Vec::new());
@@ -354,7 +365,7 @@ impl Source {
             self.fill(transaction, &mut batch, URGENT, (queue, now, priority))?;
             level = priorities::next_below(transaction, queue, priority)?;
         }
-        // If there is room, each ready message with a priority has a lease by now.
+        // `READY` does not exclude priorities. But if the batch still has room, all such ready messages are leased by now.
         self.fill(transaction, &mut batch, READY, (queue, now))?;
         if batch.messages.is_empty() {
             transaction.waiters.add(transaction.connection, queue, &self.woken, now)?;
@@ -425,6 +436,7 @@ impl Source {
             _ => transaction.execute(END_LEASE, (number, delivery))?,
         };
         let stale = || Error::new(ErrorKind::Stale, "settle");
+        // The delivery has ended. That is a success only if the handler's own transaction has deleted the message.
         if leases == 0 {
             let exists = "SELECT 1 FROM windlass_messages WHERE number = ?1";
             let has_handler_acked = token.is_claimed() && !transaction.prepare(exists)?.exists([number])?;
@@ -435,6 +447,7 @@ impl Source {
         }
         if !matches!(change, Change::Extend(_)) {
             self.in_flight().remove(number);
+            // The key may be free now, and only a fetch lets its next message through.
             if self.keys.get().max_per_key.is_some() {
                 transaction.waiters.wake_at(&self.queue, now);
             }
@@ -470,11 +483,13 @@ impl Source {
     }
 }
 
+/// A lease that this source holds, with its end on both clocks.
 #[derive(Clone, Copy)]
 struct Lease {
     delivery: i64,
     /// The `ends_at` that this source has written. Another value shows that an operator has ended the lease.
     stored_end: i64,
+    /// The end on the monotonic clock, before `LockWaits` prolongs it.
     end: Instant,
 }
 

@@ -2,6 +2,13 @@
 //!
 //! An owner keeps its queue by renewing `expires_at`. The queue of a crashed owner expires, and the next sweep deletes
 //! it in steps. `drivers::shared::exclusive` decides when to call these methods.
+//!
+//! So the row of such a queue is in one of three states:
+//!
+//! - Live: `expires_at` is in the future.
+//! - Expired: that time has passed, and the queue counts as missing. If its source is still open, the next write of that
+//!   broker revives it (see `database.rs`).
+//! - Being deleted: `expires_at` is 0, and nothing revives it.
 
 use std::sync::Arc;
 
@@ -15,7 +22,11 @@ use super::{queues, schema};
 use crate::drivers::shared::exclusive::{Ownership, Registry};
 use crate::error::Result;
 
+/// Creates the queue `?1` for the owner `?2` and the topic `?5`, with a lease of `?3` ms from the time `?4`. Does nothing
+/// if the name is taken, so only a following `RENEW` shows who owns it.
 const ACQUIRE: &str = "INSERT OR IGNORE INTO windlass_queues (name, owner, lease, expires_at, topic) VALUES (?1, ?2, ?3, ?4 + ?3, ?5)";
+
+/// Extends the queue `?1` until `?4`, if `?2` still owns it at the time `?3`.
 const RENEW: &str =
     "UPDATE windlass_queues SET expires_at = ?4 WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
 const IS_OWNER: &str = "SELECT 1 FROM windlass_queues WHERE name = ?1 AND owner = ?2 AND expires_at > ?3";
@@ -76,6 +87,7 @@ impl Registry for SqliteRegistry {
     }
 
     async fn remove_expired(&self) -> Result<()> {
+        // Deletes one batch of an expired queue. Returns `None` if no such queue is left.
         let step = |transaction: &mut Transaction<'_>| {
             repair_owner_times(transaction)?;
             let expired =

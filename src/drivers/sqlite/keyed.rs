@@ -6,6 +6,13 @@
 //!
 //! Triggers add a row to `windlass_notes` for each change to a key. Each fetch calls [`promote`], which reads these
 //! notes and unparks the next messages of their keys.
+//!
+//! A *conversion* changes the limit of an existing queue. It parks or unparks the backlog in steps of 2,000 messages, and
+//! keeps its *bookmark* in the column `converting`. Fetches deliver nothing until it has ended.
+//!
+//! In the statements, `?1` is the queue unless their comment says otherwise. `schema::expand` fills in `{KEY}` and
+//! `{PARKING}`. The index `windlass_messages_turn` is partial, and SQLite uses it only if a statement repeats its
+//! condition, so keep each `turn < 2` that looks redundant.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -29,14 +36,18 @@ const SETTINGS: &str = "SELECT max_per_key, converting FROM windlass_queues WHER
 
 const SET_LIMIT: &str = "UPDATE windlass_queues SET max_per_key = ?2, converting = ?3 WHERE name = ?1";
 
+/// Returns the `?2` keys with the most messages, without those that have not joined the line.
 const SIZES: &str = "
 SELECT message_key, count(*) FROM windlass_messages INDEXED BY windlass_messages_turn
 WHERE queue = ?1 AND turn < 2 GROUP BY message_key ORDER BY count(*) DESC, message_key LIMIT ?2";
 
+/// Returns the real `due_at` of the oldest parked message that is due at the time `?2`. `?3` is `PARKING`.
 const OLDEST_IN_LINE: &str = "
 SELECT due_at - ?3 FROM windlass_messages INDEXED BY windlass_messages_due
 WHERE queue = ?1 AND due_at BETWEEN ?3 AND ?2 + ?3 ORDER BY due_at LIMIT 1";
 
+/// Returns the key whose line has waited longest behind a retry, and the real `due_at` of the first message in that line.
+/// `?2` is the current time, and `?3` is `PARKING`.
 const RETRYING: &str = "
 SELECT line.message_key, second.due_at - ?3 FROM (
     SELECT message_key, min(number) AS number FROM windlass_messages INDEXED BY windlass_messages_turn
@@ -46,7 +57,9 @@ SELECT line.message_key, second.due_at - ?3 FROM (
     WHERE queue = ?1 AND message_key = line.message_key AND turn < 2 AND turn = 0 AND (attempt > 1 OR due_at > ?2)
 ) ORDER BY second.due_at LIMIT 1";
 
-/// Inserts a parked message, with the values of a plain insert. The trigger for other publishers writes each row twice.
+/// Inserts a message that is already parked, because the trigger that parks it for other publishers writes each row twice.
+///
+/// Takes the values of `INSERT` in `publisher.rs`: the queue, `due_at`, the delay, the id, the properties and the body.
 pub(super) static INSERT_PARKED: LazyLock<String> = LazyLock::new(|| {
     let values =
         expand("?1, ?2 + {PARKING}, ?3 + {PARKING}, ?4, ?5, ?6, ?2 - ?3, coalesce({KEY}, ''), 1 + (?3 > 0)");
@@ -56,17 +69,21 @@ pub(super) static INSERT_PARKED: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
+/// Returns the bookmark that lies 2,000 messages, of any queue, below the bookmark `?1`. `NULL` if none is left.
 const NEXT_BOOKMARK: &str = "SELECT min(number) - 1 FROM (SELECT number FROM windlass_messages WHERE number <= ?1 ORDER BY number DESC LIMIT 2000)";
 
-/// Goes backwards, so that consumers of earlier versions still take the oldest messages meanwhile. A message in flight is
-/// parked, too, and keeps its lease. So it waits for its turn if it returns.
+/// Parks the messages with a key whose numbers are above `?2` and up to `?3`.
+///
+/// The steps go from the newest message to the oldest, so that consumers of earlier versions still take the oldest ones
+/// meanwhile. A message in flight is parked, too, and keeps its lease. So it waits for its turn if it returns.
 const PARK: &str = "
 UPDATE windlass_messages NOT INDEXED SET
     message_key = {KEY}, turn = 1 + (turn IS NULL AND stored_at IS NULL AND attempt = 1 AND delay > 0),
     stored_at = coalesce(stored_at, due_at - delay), due_at = due_at + {PARKING}, delay = delay + {PARKING}
 WHERE number > ?2 AND number <= ?3 AND queue = ?1 AND coalesce(turn, 0) = 0 AND {KEY} IS NOT NULL";
 
-/// For the messages that have their turn, each of which stays ahead of its line, and then for the parked ones.
+/// Makes up to 2,000 messages plain again. The first statement takes those that have their turn, and makes each one due no
+/// later than the first in its line, so that it stays ahead. The second one unparks the others, and must run afterwards.
 const UNPARK: [&str; 2] = [
     "UPDATE windlass_messages SET message_key = NULL, turn = NULL, due_at = min(due_at, coalesce((
         SELECT due_at - {PARKING} FROM windlass_messages AS next INDEXED BY windlass_messages_turn
@@ -82,24 +99,29 @@ const UNPARK: [&str; 2] = [
     )",
 ];
 
-/// The number of keys that a fetch looks at. It is twice as many as the notes that a fetch can cause.
+/// The largest number of notes that one fetch reads. It is twice as many as the notes that a fetch can cause.
 const MAX_KEYS: usize = 2_000;
 
+/// Selects the notes that are due at the time `?2`.
 const NOTES: &str = "
 SELECT due_at, number, message_key FROM windlass_notes WHERE queue = ?1 AND due_at <= ?2 ORDER BY due_at, number";
 
-/// The parked messages with the priority `?3` that are due, in the form of notes.
+/// Selects the parked messages with the priority `?3` that are due at the time `?2`, with the columns of a note. `?4` is
+/// `PARKING`.
 const URGENT: &str = "
 SELECT urgent.due_at, number, message_key FROM windlass_priorities AS urgent INDEXED BY windlass_priorities_due
 CROSS JOIN windlass_messages NOT INDEXED USING (number)
 WHERE urgent.queue = ?1 AND priority = ?3 AND urgent.due_at BETWEEN ?4 AND ?2 + ?4
 ORDER BY urgent.due_at, urgent.number";
 
+/// Deletes the notes up to and including the one with the `due_at` `?2` and the number `?3`.
 const DELETE_NOTES: &str = "DELETE FROM windlass_notes WHERE queue = ?1 AND (due_at, number) <= (?2, ?3)";
 
 const FIRST_NOTE: &str = "SELECT due_at FROM windlass_notes WHERE queue = ?1 ORDER BY due_at, number LIMIT 1";
 
-/// Only the note of a delayed message belongs in the future. Any other shows that the clock was set back.
+/// Moves notes that lie more than `?3` ms in the future to the current time `?2`, and looks at 32 of them in each run.
+///
+/// Only the note of a delayed message belongs in the future, so that one stays. Any other shows that the clock was set back.
 const FOLLOW_CLOCK: &str = "
 UPDATE OR REPLACE windlass_notes SET due_at = ?2 WHERE queue = ?1 AND (due_at, number) IN (
     SELECT due_at, number FROM (
@@ -107,19 +129,22 @@ UPDATE OR REPLACE windlass_notes SET due_at = ?2 WHERE queue = ?1 AND (due_at, n
     ) AS note WHERE NOT EXISTS (SELECT 1 FROM windlass_messages WHERE number = note.number AND turn = 2)
 )";
 
-/// The messages that have their turn, and then the line.
+/// Selects the messages of the key `?2` that have their turn, and then those in its line.
 const LINE: &str = "
 SELECT turn, due_at, number FROM windlass_messages INDEXED BY windlass_messages_turn
 WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn < 2 ORDER BY turn, number";
 
+/// Selects the delayed messages of the key `?2` whose delay has ended. `?3` is the current time plus `PARKING`.
 const JOINING: &str = "
 SELECT due_at, number FROM windlass_messages INDEXED BY windlass_messages_later
 WHERE queue = ?1 AND message_key = CAST(?2 AS TEXT) AND turn = 2 AND due_at <= ?3 ORDER BY due_at, number";
 
-/// At the end of the queue, so that keys take turns. A retry from before a conversion keeps its delay.
+/// Gives the message `?1` its turn, and unparks it. `?2` is the current time, and `?3` is `PARKING`.
 ///
-/// SQLite writes a whole row again, body and all, unless its size stays the same. The two times lose 10 bytes here, so the JSON
-/// of a large message gains as many spaces.
+/// The message goes to the end of the queue, so that keys alternate. A retry from before a conversion keeps its delay.
+///
+/// SQLite writes a whole row again, body and all, unless its size stays the same. The two times lose 10 bytes here, so the
+/// JSON of a large message gains as many spaces.
 const PROMOTE: &str = "
 UPDATE windlass_messages SET
     turn = 0, delay = delay - ?3, due_at = max(?2, CASE WHEN delay > ?3 THEN due_at - ?3 ELSE 0 END),
@@ -133,7 +158,7 @@ WHERE number = ?1";
 #[derive(Clone, Copy)]
 pub(super) struct Settings {
     pub(super) max_per_key: Option<u32>,
-    /// `Some` during a conversion: the number of the message at which its next step goes on, downwards.
+    /// The bookmark during a conversion, which starts at `i64::MAX`. `park` and `unpark` explain its other values.
     converting: Option<i64>,
 }
 
@@ -253,13 +278,15 @@ fn conversion_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bo
     Ok(next.is_some())
 }
 
+/// Parks the next messages, from the number `bookmark` downwards. Returns the next bookmark, or `None` at the end.
 fn park(transaction: &Transaction<'_>, queue: &str, bookmark: i64) -> Outcome<Option<i64>> {
     let next: Option<i64> = transaction.prepare(NEXT_BOOKMARK)?.query_row([bookmark], |row| row.get(0))?;
     transaction.execute(&expand(PARK), (queue, next, bookmark))?;
     Ok(next)
 }
 
-/// The bookmark becomes 0 when no message has a turn any more.
+/// Runs one statement of `UNPARK`, and returns the next bookmark, or `None` at the end. The bookmark is only a flag here:
+/// it becomes 0 when no message has a turn any more, so that later steps skip the first statement.
 fn unpark(transaction: &Transaction<'_>, queue: &str, bookmark: i64) -> Outcome<Option<i64>> {
     let [active, parked] = UNPARK.map(expand);
     if bookmark > 0 && transaction.execute(&active, [queue])? > 0 {
@@ -275,7 +302,8 @@ fn unpark(transaction: &Transaction<'_>, queue: &str, bookmark: i64) -> Outcome<
 /// The time and the number of a message, and its key.
 type Note = (i64, i64, Value);
 
-/// Prepares a fetch. Returns the facts about the keys, and false if the fetch must wait for a conversion.
+/// Unparks the messages whose keys have a free slot, or takes one step of a conversion. Each fetch calls this first.
+/// Returns the facts about the keys, and false if the fetch must deliver nothing, because the conversion goes on.
 pub(super) fn promote(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<(KeyFacts, bool)> {
     let Settings { max_per_key, converting } = Settings::read(transaction.connection, queue)?;
     let is_converting = converting.is_some() && conversion_step(transaction, queue)?;
@@ -291,6 +319,7 @@ pub(super) fn promote(transaction: &mut Transaction<'_>, queue: &str) -> Outcome
     if let Some((due_at, number, _)) = notes.last() {
         transaction.execute(DELETE_NOTES, (queue, due_at, number))?;
     }
+    // More notes may be waiting, and those of messages with a priority could be far behind.
     if notes.len() == MAX_KEYS {
         notes.extend(most_urgent(transaction, queue)?);
     }

@@ -20,9 +20,9 @@ pub(super) struct LockWaits {
 impl LockWaits {
     pub(super) fn note_blocked(&mut self, now: Instant, lease: Duration) {
         let since = *self.since.get_or_insert(now);
-        // A renewal begins with two thirds of its lease left.
+        // A renewal begins with two thirds of its lease left, so a wait of less than one third does not endanger it.
         if after(since, lease / 3) <= now {
-            // The renewals after one long wait may not have got through before the next.
+            // Merges two long waits that are close together, because the renewals may not have got through between them.
             let earlier = self.long.as_ref().filter(|long| since < after(long.end, lease / 3));
             self.long = Some(earlier.map_or(since, |long| long.start)..now);
         }

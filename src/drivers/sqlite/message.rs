@@ -1,4 +1,4 @@
-//! Converts rows to messages.
+//! Converts rows to messages, and defines the `Token` with which a delivery is settled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,8 @@ use crate::error::Result;
 use crate::message::Message;
 use crate::source::json;
 
-/// Selects the ready messages of the queue `?1` at the time `?2`, in their order, for [`Stored::read`].
+/// Selects the messages of the queue `?1` that meet `$condition` and have no lease at the time `?2`, in the order of their
+/// times. [`Stored::read`] takes the columns by position, so `select_urgent` and `browse::IN_FLIGHT` must match them.
 ///
 /// The index is named, because the statistics of an application's `ANALYZE` are soon wrong for a queue.
 macro_rules! select_ready {
@@ -87,7 +88,7 @@ impl Token {
         self.is_claimed() && !self.state.is_dead_lettered.load(Ordering::Relaxed)
     }
 
-    /// Returns the argument for `windlass_ack`.
+    /// Claims the delivery, so that the driver's ack no longer deletes it. Returns the argument for `windlass_ack`.
     pub(super) fn claim(&self) -> String {
         self.state.claimed.store(true, Ordering::Relaxed);
         format!("{}.{}", self.number, self.delivery)
@@ -133,6 +134,7 @@ impl Stored {
             .with_attempt(self.attempt)
             .with_unsettled_deliveries(self.unsettled)
             .with_returns(0)
+            // A message that waits for its key has `PARKING` added to its time.
             .with_ready_at_millis((self.due_at % PARKING).try_into().ok());
         json::received(message, self.properties.as_deref(), queue)
     }

@@ -1,7 +1,7 @@
-//! Finds the messages with a priority, which `windlass_priorities` lists.
+//! Finds the *urgent* messages: those with a priority above 0, which `windlass_priorities` lists.
 //!
-//! They are read level by level, so that the index skips those that are not due. The others are in `windlass_messages_due`
-//! alone, so a queue without priorities pays one lookup for each fetch.
+//! They are read one priority (or *level*) at a time, so that the index skips those that are not due. The others are in
+//! `windlass_messages_due` alone, so a queue without priorities pays one lookup for each fetch.
 
 use super::errors::{Failure, Outcome};
 use super::schema::{self, FIX};

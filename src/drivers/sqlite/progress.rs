@@ -12,17 +12,21 @@ use crate::broker::backend::{Retries, Totals};
 use crate::drivers::shared::progress::{ProgressWriter, Settlements};
 use crate::error::Result;
 
+/// Adds `?2` settlements, `?3` retries and `?4` dead letters to the counters of the queue `?1`, at the time `?5`. Changes no
+/// row if the queue is missing.
 const ADD: &str = "
 INSERT OR REPLACE INTO windlass_progress
 SELECT name, coalesce(settled, 0) + ?2, coalesce(retried, 0) + ?3, coalesce(dead_lettered, 0) + ?4, ?5
 FROM windlass_queues LEFT JOIN windlass_progress ON queue = name WHERE name = ?1";
 
+/// Returns the counters of the queue `?1`, the last message number of the whole file, and the milliseconds from the last
+/// update to the time `?2`.
 const READ: &str = "
 SELECT settled, retried, dead_lettered, (SELECT seq FROM sqlite_sequence WHERE name = 'windlass_messages'), max(0, ?2 - updated_at)
 FROM windlass_progress WHERE queue = ?1";
 
 pub(super) fn writer(database: &Arc<Database>, queue: &str) -> ProgressWriter {
-    // The last handle of the program must still close the file.
+    // A strong reference would keep the file open after the program has dropped its last handle.
     let database = Arc::downgrade(database);
     let name = Arc::<str>::from(queue);
     ProgressWriter::new(queue, move |settlements| add(Weak::clone(&database), Arc::clone(&name), settlements))

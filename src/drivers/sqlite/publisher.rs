@@ -1,4 +1,7 @@
 //! Inserts messages. Each commit waits for the disk.
+//!
+//! "Key" has two meanings here. `windlass_keys` and the `*_KEY` statements store the deduplication keys of `publish_once`.
+//! `has_key` refers to the ordering key of a message, for which a keyed queue parks it (see `keyed.rs`).
 
 use std::time::Duration;
 
@@ -72,7 +75,10 @@ impl NewRow {
         Ok(())
     }
 
-    /// Returns true if the message goes before others. Fails if the file would ignore the priority of a new one.
+    /// Returns true if the message needs a row in `windlass_priorities`.
+    ///
+    /// If an old file lacks that table, refuses a new message rather than ignore its priority. A copy or a dead letter is
+    /// stored anyway, because nobody could remove its priority.
     fn is_sorted(&self, transaction: &Transaction<'_>) -> Outcome<bool> {
         if self.priority == 0 {
             return Ok(false);
@@ -90,7 +96,8 @@ impl NewRow {
         if transaction.prepare(FIND_KEY)?.exists((queue, key, now))? {
             return Ok(Published::Duplicate);
         }
-        // The message comes before the key, because a rejection undoes nothing. An index has the key a second time.
+        // A rejection does not roll back, so all that can be rejected comes before the key is stored. The key needs its
+        // space twice, because an index has it, too.
         transaction.reserve(2 * key.len() + ROW_BYTES)?;
         self.insert(transaction, &[queue.to_owned()])?;
         let window = i64::try_from(once.window().as_millis()).unwrap_or(i64::MAX);

@@ -36,6 +36,7 @@ pub(super) fn insert(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<
     transaction.execute("INSERT OR IGNORE INTO windlass_queues (name) VALUES (?1)", [queue]).map(drop)
 }
 
+/// Deletes an expired exclusive queue with its messages, so that its name is free. Leaves a live queue alone.
 pub(super) fn delete_if_expired(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<()> {
     if transaction.has_queue(queue)? { Ok(()) } else { transaction.delete_queue(queue) }
 }
@@ -51,7 +52,7 @@ pub(super) async fn delete(database: &Database, queue: &str) -> Result<()> {
     }
 }
 
-/// Deletes some messages or keys, and the queue if no other is left. Returns true if the queue is gone.
+/// Deletes a batch of messages or deduplication keys, and the queue if none is left. Returns true if the queue is gone.
 pub(super) fn delete_step(transaction: &mut Transaction<'_>, queue: &str) -> Outcome<bool> {
     let is_empty = transaction.execute(PURGE, (queue, BATCH as i64))? < BATCH
         && transaction.execute(PURGE_KEYS, (queue, BATCH as i64))? < BATCH;

@@ -17,17 +17,20 @@ use super::{LOG, wal};
 /// The longest delay that starts again after the clock was set back. This is that of the usual retries.
 const SHORT_DELAY_MS: i64 = 61_000;
 
-/// Finds a message that was stored after the time `?2` with a delay of up to `?3`, among the next `?4` that are not due.
+/// Returns a row if a message of the queue `?1` seems to be stored after the time `?2`, with a delay of up to `?3` ms. Looks
+/// only at the first `?4` messages that are not due. `due_at - delay` is the time at which a message was stored.
 const FROM_THE_FUTURE: &str = "
 SELECT 1 FROM (
     SELECT due_at, delay FROM windlass_messages INDEXED BY windlass_messages_due WHERE queue = ?1 AND due_at > ?2
     ORDER BY due_at LIMIT ?4
 ) WHERE due_at - delay > ?2 AND delay <= ?3";
 
+/// Makes all leases in the queue `?1` end by the time `?2`.
 const SHORTEN_LEASES: &str = "
 UPDATE windlass_leases SET ends_at = ?2 WHERE ends_at > ?2
 AND (SELECT queue FROM windlass_messages WHERE windlass_messages.number = windlass_leases.number) = ?1";
 
+/// Starts the delays of all such messages again at the time `?2`. `?1` and `?3` are as in `FROM_THE_FUTURE`.
 const RESTART_DELAYS: &str = "
 UPDATE windlass_messages INDEXED BY windlass_messages_due SET due_at = ?2 + delay
 WHERE queue = ?1 AND due_at > ?2 AND due_at - delay > ?2 AND delay <= ?3";
@@ -35,7 +38,8 @@ WHERE queue = ?1 AND due_at > ?2 AND due_at - delay > ?2 AND delay <= ?3";
 const SHORTEN_OWNERSHIPS: &str =
     "UPDATE windlass_queues SET expires_at = ?1 + lease WHERE expires_at > ?1 + lease";
 
-/// The transaction that a job needs. A job can share the transaction of a greater kind, unless it only reads.
+/// The transaction that a job needs. The order of the variants matters: a `Write` or `Durable` job can join a transaction
+/// of its own or a later kind. A `Read` has its own transaction, and a `Create` is always the first job in one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Access {
     Read,
@@ -143,7 +147,10 @@ fn room(connection: &Connection, Options { path, mode, .. }: &Options) -> Outcom
     Ok(room_within(available + unused, wal::size(&wal::path_of(path))))
 }
 
-/// The log may grow to its limit, and all of it may then be added to the file. A new message is in both.
+/// Returns the bytes that new messages may have, from the `free` bytes on the disk and the current size of the `log`.
+///
+/// Keeps space for the log to grow to its limit, and for a checkpoint to add all of it to the file. The rest is halved,
+/// because a new message is in both the log and the file.
 fn room_within(free: u64, log: u64) -> u64 {
     let largest_log = log.max(wal::LIMIT) + (1 << 20);
     free.saturating_sub(2 * largest_log - log) / 2

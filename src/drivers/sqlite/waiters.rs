@@ -26,6 +26,8 @@ fn next_ready(connection: &Connection, queue: &str, now: i64) -> Outcome<i64> {
     let mut next = keyed::next_due(connection, queue)?.unwrap_or(NEVER);
     let mut head = connection.prepare_cached(HEAD)?;
     let mut rows = head.query([queue])?;
+    // A leased message returns when its lease ends. The first one without a lease ends the search, because no later one
+    // is due before it.
     while let Some(row) = rows.next()? {
         let due_at: i64 = row.get(0)?;
         match row.get::<_, Option<i64>>(1)? {
@@ -59,6 +61,7 @@ impl Waiters {
         Self { queues: HashMap::new(), earliest: NEVER, version: None, woken_at: 0 }
     }
 
+    /// Registers a source whose fetch has found nothing, to be woken when its queue may have a message.
     pub(super) fn add(
         &mut self,
         connection: &Connection,

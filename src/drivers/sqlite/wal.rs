@@ -46,12 +46,16 @@ pub(super) fn has_reset_race(version: i32) -> bool {
     !matches!(version, 3_044_006..3_045_000 | 3_050_007..3_051_000 | 3_051_003..)
 }
 
+/// Runs the checkpoints of one file. Its methods take the worker's main connection as `writer`, to hold the write lock.
 pub(super) struct Wal {
+    /// The second connection, which only runs checkpoints.
     connection: Connection,
     path: PathBuf,
     /// The size and the time at the last checkpoint, unless the log has started again since then.
     last: Option<(u64, Instant)>,
+    /// The size of the log at which the next warning is due.
     warn_at: u64,
+    /// True if the last checkpoint has failed, so that a series of failures causes one warning.
     has_failed: bool,
 }
 
@@ -68,6 +72,8 @@ impl Wal {
         if self.last.take_if(|(earlier, _)| size < *earlier).is_some() {
             self.warn_at = WARNING_SIZE;
         }
+        // Readers can keep the log long after a checkpoint. The next one then waits until the log has grown by a quarter,
+        // or `INTERVAL` has passed.
         let is_new = |(earlier, at): (u64, Instant)| {
             size > earlier + earlier / 4 || after(at, INTERVAL) <= SystemClock.now()
         };
@@ -112,11 +118,13 @@ impl Wal {
         }
     }
 
+    /// Runs a checkpoint under the write lock, and starts the log again if all of it was copied.
     fn restart(&mut self, writer: &Connection, size: u64) -> Outcome<()> {
         let lock = Transaction::new_unchecked(writer, TransactionBehavior::Immediate)?;
         let is_copied = self.checkpoint(size)?;
         lock.rollback()?;
-        // The next write starts the log again. That of another client would not cut it back.
+        // The log starts again with the next write, so this makes one that changes no data. The write of another client
+        // would not cut the log back to `LIMIT`.
         if is_copied {
             writer.execute("REPLACE INTO windlass_schema SELECT max(version) FROM windlass_schema", [])?;
         }

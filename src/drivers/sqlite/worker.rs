@@ -41,9 +41,11 @@ const USUAL_POLL: Duration = Duration::from_millis(15);
 /// The time without a write to the log after which a file is quiet, and the time between its polls.
 const QUIET_POLL: Duration = Duration::from_secs(1);
 
-/// The time from one gap to the next. It is no multiple of 100 ms, so an application meets a gap within 13 tries.
+/// The time from one gap to the next (see `LockPacing`). It is no multiple of 100 ms, so an application meets a gap within
+/// 13 tries.
 const PERIOD_MS: i64 = 130;
 
+/// The length of a gap, in which a busy worker leaves the write lock to the application.
 const GAP_MS: i64 = 20;
 
 /// The time after which a transaction takes no more jobs.
@@ -75,8 +77,11 @@ struct JobsState {
     next_id: JobId,
     /// The time of the last commit, from which the timeouts of waiting callers count.
     committed_at: Option<Instant>,
+    /// True while the worker sleeps in `wait`, so that `push` must wake it.
     is_worker_waiting: bool,
+    /// Set by the `WalWatcher` to end the current or the next `wait`, which clears it.
     is_interrupted: bool,
+    /// True once new jobs are refused. The worker still runs the waiting ones.
     is_closed: bool,
 }
 
@@ -292,7 +297,8 @@ impl Worker {
         if outcome.is_ok() {
             self.jobs.note_commit(SystemClock.now());
         }
-        // A failure may be that of one job. On a full disk, a checkpoint may make room.
+        // The failure of a shared transaction may be that of one job, so each runs again alone. After a full disk, a single
+        // job gets one more try, too, because the checkpoint below may make room.
         let is_repeated = |job: &Job, count| match &outcome {
             Ok(()) | Err(Failure::Uncertain(_)) => false,
             Err(_) => count > 1 || is_disk_full && !job.runs_alone,
@@ -353,7 +359,8 @@ fn fill(
     end: Instant,
     taken: &mut Vec<Job>,
 ) -> Outcome<()> {
-    // Only the first job can rely on the checks for its kind of access.
+    // `begin` has prepared the transaction for `access`, which the first job must still have. Later jobs may need less.
+    // A `Create` never joins, because only the first job can rely on the checks for its kind of access.
     let fits = |job: &Job, is_first| match is_first {
         true => job.access == access,
         false => job.access <= access.min(Access::Durable) && !job.runs_alone,
@@ -387,8 +394,9 @@ struct Polls {
     /// `None` until a source waits, and `Some(None)` if the log cannot be watched.
     watcher: Option<Option<WalWatcher>>,
     polled_at: Instant,
+    /// The time of the last poll that found the watcher fired.
     fired_at: Instant,
-    /// The first event after a pause.
+    /// The time of the first event after a pause. The interval between polls grows with the time since then.
     busy_since: Instant,
 }
 
@@ -417,6 +425,7 @@ impl Polls {
             .watcher
             .get_or_insert_with(|| WalWatcher::new(log, Arc::clone(jobs)).map_err(log_fallback).ok());
         let has_fired = watcher.as_ref().is_some_and(WalWatcher::has_fired);
+        // The first event after a pause is polled at once. Further ones wait for their interval.
         if has_fired && now > after(self.fired_at, 2 * USUAL_POLL) {
             self.busy_since = now;
         } else if now < next {

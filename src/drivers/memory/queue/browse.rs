@@ -39,6 +39,7 @@ impl Queue {
         self.backlog_after(None, usize::MAX).into_iter().map(|(_, stored)| stored.message.clone()).collect()
     }
 
+    /// Returns up to `limit` messages of the backlog that rank after `last`, or from its start for `None`.
     fn backlog_after(&self, last: Option<Rank>, limit: usize) -> Vec<(Rank, &Stored)> {
         if self.max_per_key().is_none() {
             let rest = self.ready.levels().flat_map(|(level, messages)| {
@@ -115,6 +116,9 @@ impl Queue {
     }
 
     /// Deletes the messages that a purge takes on the imitated broker, and returns their number.
+    ///
+    /// Without `takes_all`, this does not release the keys of the deleted messages. That is safe only because such a purge
+    /// is RabbitMQ's, whose keyed queues have a single consumer instead of `key_groups`.
     pub(crate) fn empty(&mut self, facts: &LiveFacts) -> u64 {
         let before = Survey::from(self.stats()).known();
         self.ready = Ready::default();

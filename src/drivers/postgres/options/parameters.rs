@@ -120,6 +120,7 @@ impl Parameters {
             }
         }
         all.add_service(&from_variables, variables)?;
+        // The values from the URL and the service file overwrite those from the environment.
         from_variables.extend(all.values);
         Ok(Self { values: from_variables, ..all })
     }

@@ -96,6 +96,8 @@ impl Security {
     }
 }
 
+/// Returns the `sslmode` after applying `sslrootcert=system`, Prisma's `sslaccept` and the older `requiressl`. The first
+/// arm that matches decides.
 fn mode(parameters: &Parameters) -> Result<Mode> {
     let is_strict = parameters.choice("sslaccept", &[("strict", true), ("accept_invalid_certs", false)])?;
     let trusts_system = parameters.get("sslrootcert") == Some("system");
