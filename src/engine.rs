@@ -141,6 +141,7 @@ impl<D: Driver> MessageSource for Engine<D> {
 
     fn set_prefetch(&self, mut limits: Prefetch) -> bool {
         let known = SourceState::of(self);
+        // On a keyed queue with a single active consumer, the program's limit is the whole prefetch.
         if limits.messages != usize::MAX && known.is_keyed_by_single_consumer() {
             limits.of_single_consumer.get_or_insert(limits.messages);
         }
@@ -148,6 +149,7 @@ impl<D: Driver> MessageSource for Engine<D> {
         if let Some(name) = &known.handler_name {
             self.0.driver.name_consumer(name);
         }
+        // Only `tell_engine` passes a reader. Any other call changes the limits, and keeps the reader.
         if limits.reader == Reader::default() {
             limits.reader = known.prefetch.reader;
         } else if limits.reader.counts_crashes {
@@ -199,6 +201,7 @@ impl<D: Driver> MessageSource for Engine<D> {
             state
                 .buffer
                 .claim(receipt.number())
+                // Work must not begin on a lost delivery, but it may always be interrupted.
                 .filter(|claim| !in_use || self.0.ownership()(claim))
                 .is_some_and(|claim| self.0.driver.set_in_use(&claim.token, in_use))
         })

@@ -632,6 +632,7 @@ pub(super) struct Settings {
     idle_timeout: Option<Duration>,
     readiness: Option<watch::Receiver<bool>>,
     circuit_breaker: Option<CircuitBreaker>,
+    /// False only for the outbox relay, which dead-letters no message for its unsettled deliveries.
     limits_deliveries: bool,
     ordered_by: Option<KeyOf>,
     /// All calls of `max_per_key`. Only one is valid, but dropping a limit silently would be worse than an error.
@@ -699,6 +700,7 @@ impl Settings {
         tell_engine(&*self.source, rules.reader);
         // A stream without keys holds no backlog, so the limits of its program stay as they are.
         let sets_limits = !self.is_stream || rules.order != Order::None;
+        // A source that refuses the limits might reorder its buffer, so the consumer does not read past busy keys.
         if sets_limits && !self.source.set_prefetch(rules.prefetch(0)) {
             (rules.max_waiting, rules.longest_wait) = (0, None);
         }

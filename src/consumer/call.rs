@@ -65,6 +65,7 @@ impl Caller {
                 select(call, pin!(self.control.interrupt.cancelled())).await;
             }
         }
+        // A handler that has asked for its token may have stopped early at its cancellation, whatever it returns.
         let mut records = batch.iter().filter_map(|in_flight| in_flight.call.record.as_deref());
         let may_have_given_up =
             records.any(Record::is_token_watched) && first.is_told_to_stop(&origin.shutdown);
@@ -131,6 +132,7 @@ impl Caller {
         }
         // A message that a router has ignored says nothing about the service.
         let relevant = results.iter().filter(|ended| ended.is_handled || ended.result.is_err());
+        // The breaker gets one result for the call. A success comes first, and then a transient error.
         if let Some(admitted) = admitted
             && let Some(relevant) =
                 relevant.min_by_key(|ended| ended.result.as_ref().err().map(|error| !error.is_transient()))

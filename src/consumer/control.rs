@@ -333,6 +333,9 @@ impl Control {
             keeper.park_new();
         }
         let (has_work, receiving, idle) = (may_start || !acks.is_empty(), scheduler.receiving(), *idle);
+        // Three wake-ups can follow. All receives are interrupted if they ask for more than is allowed now. One idle
+        // worker is woken if it can start, receive or stop. If none is idle, one receive is interrupted to take on the
+        // work.
         let ends_receiving = receiving > 0 && receiving > scheduler.max_receiving(now);
         let needs_idle =
             idle > 0 && (has_work || scheduler.wanted(false, now) > 0 || scheduler.is_stopping());

@@ -3,6 +3,9 @@
 //! Being idle does not prove that the queue is empty: messages may wait for their key, a lease, another consumer or a
 //! shared limit. So this task then asks the broker for its counts, and [`Situation::quiet_period`] decides. The supervisor
 //! runs it.
+//!
+//! A *standby* is a consumer to which the broker delivers nothing while another one is active, as with RabbitMQ's single
+//! active consumer.
 
 use std::future::pending;
 use std::time::{Duration, Instant};

@@ -109,6 +109,8 @@ impl Place {
 pub(super) struct Notes {
     /// The lost deliveries of this attempt.
     pub(super) losses: Losses,
+    /// True if the message has run alone as an uncounted suspect, and was nacked. Like any other note, this clears it of
+    /// that suspicion: see `lifecycle::suspicion`.
     pub(super) was_isolated: bool,
     /// True if the message was retried after a call that had no other message, on a broker that counts each delivery as an
     /// attempt. Only this tells its retries from crashes.

@@ -95,6 +95,7 @@ impl Intake<'_> {
                     in_flight.place.age =
                         wall.duration_since(in_flight.message.received_at()).unwrap_or_default();
                 }
+                // The key is unknown until `find_keys` sets it, and stays so if that gives up.
                 in_flight.place.key = Some(Place::ANY_KEY);
             }
         }

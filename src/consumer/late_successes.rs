@@ -68,6 +68,7 @@ impl Success {
         // A broker that does not count has only a mark, which is the same for each redelivery.
         let is_counted = later.unsettled_deliveries() > 0 || later.acquired_count() > 0;
         let least_returns = if is_counted { self.returns } else { 0 };
+        // A higher attempt shows a redelivery only on a broker that counts each delivery as an attempt.
         let is_redelivered = later.returns() > Some(least_returns)
             || later.acquired_count() > self.acquired_count
             || later.unsettled_deliveries() > self.unsettled_deliveries

@@ -50,6 +50,7 @@ pub(super) fn small_batch(control: &Control, in_flight: &InFlight) -> Option<usi
     }
 }
 
+/// Returns the reason to run a message alone, adjusted to what this process knows and to the kind of its queue.
 fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> Option<Suspicion> {
     match Suspicion::of(message, notes.losses, control.capabilities)? {
         // This process has survived one of its deliveries.
@@ -57,6 +58,7 @@ fn suspicion(control: &Control, InFlight { message, notes, .. }: &InFlight) -> O
         // Each time that a tool lists a dead letter can count as a delivery.
         Suspicion::Uncounted if is_dead_letter_queue(&control.queue) => None,
         suspicion if control.rules.limits_deliveries => Some(suspicion),
+        // A keyed queue with a single active consumer, where each deploy counts as a crash.
         suspicion if control.rules.fixed_prefetch.is_some() => suspicion.with_counted_deploys(),
         suspicion => suspicion.without_dead_letters(),
     }
@@ -125,6 +127,15 @@ pub(super) fn start(control: &Control, batch: &mut [Box<InFlight>], state: &mut 
 }
 
 /// Returns the settlement for a message that needs no call, or must not be handled now.
+///
+/// The first rule that applies decides:
+///
+/// 1. A delivery that the broker has taken back is requeued.
+/// 2. A message whose earlier delivery has succeeded too late is acked. This comes before all dead letters, because the
+///    work is done.
+/// 3. A suspect that an operator has named, a poison message or an expired message is dead-lettered.
+/// 4. A message whose earlier delivery is still being handled gets `must_wait`. Its requeue takes effect only if
+///    `defer_waiting` does not keep it.
 #[inline]
 fn settlement_without_call(
     control: &Control,

@@ -36,6 +36,7 @@ pub(super) async fn run(control: Arc<Control>) {
                 "could not requeue prefetched messages, so they may be redelivered late"
             );
         }
+        // `begin_release` has already taken the messages out of the scheduler, and freed their keys.
         report(&control, &messages, &vec![result; messages.len()], |_, _| ());
         control.update(|state, _| state.scheduler.end_release());
     }

@@ -2,6 +2,18 @@
 //!
 //! [`settled`] also frees the key of the message. That must wait for the broker's reply, or the next message of the key
 //! could overtake one that the broker delivers again.
+//!
+//! Retries in place and releases are reported here, too, through `report`.
+//!
+//! # Terms
+//!
+//! - A **loss** is a delivery that the broker has taken back, as after an expired lease or a lost connection. Its
+//!   settlement fails with `ErrorKind::Stale`, and the message is delivered again.
+//! - A **late success** is a call that has succeeded for a lost delivery. `late_successes.rs` remembers it, so that the
+//!   redelivery is acked without another call.
+//! - The **notes** are what this process remembers about a message between its deliveries, such as its losses.
+//! - For the stall detector, a **movement** shows that the consumer does not hang, and a **setback** is an event that
+//!   leaves a message unfinished. Setbacks become a stall if they go on and no message is finished.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -60,7 +72,10 @@ pub(super) fn settled(control: &Control, messages: Vec<Box<InFlight>>, results: 
     control.box_pool.recycle(messages);
 }
 
-/// Counts messages in one step with a `change` of the scheduler for each. Then logs them, and emits their events.
+/// Records the result of each message under the consumer's lock. Then logs them and emits their events, without the lock.
+///
+/// `change` runs for each message in the same hold of the lock. Pass `Scheduler::leave` to free its key. Pass a closure
+/// that does nothing if the message stays for a retry in place, or leaves the scheduler in another way.
 pub(super) fn report(
     control: &Control,
     messages: &[Box<InFlight>],
@@ -70,6 +85,7 @@ pub(super) fn report(
     let now = control.update(|state, now| {
         for (in_flight, result) in messages.iter().zip(results) {
             change(&mut state.scheduler, in_flight);
+            // Most messages are settled without an error and have no notes, so they skip the lookup.
             if result.is_err() || in_flight.notes != Notes::default() {
                 update_notes(in_flight, result, state, now);
             }
@@ -117,6 +133,10 @@ fn event(control: &Control, in_flight: &InFlight, result: &Result<()>, now: Inst
     }
 }
 
+/// Returns the time that a message has waited in the queue, from its publish or the end of its delay to its first call.
+///
+/// `None` for a retry, and for a message without a call. A postponed message is still at attempt 1, so `last_error`
+/// excludes it. Also `None` if the broker reports no time, or one that is too far in the future.
 fn waited(
     control: &Control,
     InFlight { message, call, verdict, .. }: &InFlight,
@@ -131,7 +151,11 @@ fn waited(
     }
 }
 
-/// Counts a loss against its message and remembers its success, or forgets a message that has left the queue.
+/// Updates what this process remembers about a message for its next delivery.
+///
+/// After a loss, the message will return. The loss is counted, because a message with too many is dead-lettered. If the
+/// handler had succeeded and only the ack came too late, that is remembered as well. After a confirmed ack or dead
+/// letter, the message will not return, so its notes are removed.
 fn update_notes(
     in_flight: &InFlight,
     result: &Result<()>,
@@ -140,10 +164,14 @@ fn update_notes(
 ) {
     match (result, &in_flight.verdict.settlement) {
         (Err(error), _) if error.kind() == ErrorKind::Stale => {
+            // A message that only waited for its turn cannot have caused the loss. Any other has had a call
+            // (`count_call`), or has waited for the call of its earlier delivery (`count_wait`). Repeated waits show that
+            // this call hangs, so lost connections do not excuse them.
             if in_flight.has_started {
                 let count = if in_flight.has_had_call { Losses::count_call } else { Losses::count_wait };
                 notes.update(&in_flight.message, |notes| count(&mut notes.losses));
             }
+            // `lifecycle::end` has added the success already if a redelivery was waiting. That one may have used it up.
             if in_flight.has_succeeded() && !in_flight.call.is_remembered {
                 late_successes.add(&in_flight.message, now);
             }
@@ -155,6 +183,7 @@ fn update_notes(
     }
 }
 
+/// Adds the settlement to the statistics.
 fn count(in_flight: &InFlight, result: &Result<()>, State { stats, .. }: &mut State) {
     *match (result, &in_flight.verdict.settlement) {
         (Err(_), _) => &mut stats.not_settled,
@@ -167,12 +196,13 @@ fn count(in_flight: &InFlight, result: &Result<()>, State { stats, .. }: &mut St
     } += 1;
 }
 
-/// Passes the meaning of a result for the progress to the stall detector.
+/// Tells the stall detector whether a settlement was a movement, has finished its message, or was a setback.
 #[inline]
 fn watch(in_flight: &InFlight, result: &Result<()>, State { stalls, .. }: &mut State, now: Instant) {
     let Verdict { outcome, settlement, .. } = &in_flight.verdict;
     let nack = match (result, outcome, settlement) {
-        // This says nothing about a handler that hangs, or about the key that it holds.
+        // Neither a loss nor a requeue without a call says anything about a handler that hangs, or about the key that it
+        // holds.
         (Err(error), ..) if error.kind() == ErrorKind::Stale => return,
         (_, Outcome::NotCalled, Settlement::Nack(Nack::RequeueNow { .. })) => return,
         (Err(error), ..) => {

@@ -13,7 +13,9 @@
 //! - The **gate** closes for all messages alike: for a pause, a stop, a service that is not ready, or an open circuit.
 //! - A **release** requeues waiting messages, except those that are *pinned*, unless it takes all.
 //! - A **retry in place** waits in the backlog instead of the broker, and keeps its key.
-//! - An **isolation** runs a suspected poison message alone.
+//! - An **isolation** runs a suspected poison message alone. The other messages that wait meanwhile are its *bystanders*.
+//! - A **trial** is the one call that the gate admits to find out whether a service has recovered.
+//! - A **fixed prefetch** is that of a keyed queue with a single active consumer, which cannot grow.
 
 mod backlog;
 mod forwarding;
@@ -194,7 +196,8 @@ impl Scheduler {
             Admission::None => return 0,
             // A suspect that waits for its start must stay the only message.
             _ if self.isolator.is_isolating() => return 0,
-            // Later messages may get their keys, if they are received when this one has its payload.
+            // A message whose key is unknown, because its payload could not be decoded, holds up all later ones with a
+            // key. If those are received only after it, the codec may work again, and they get their keys.
             _ if self.backlog.has_any_key() => return 0,
             _ if self.settling >= MAX_SETTLING + self.rules.batch_size => return 0,
             Admission::All => (self.free(), self.rules.batch_size),
@@ -261,6 +264,8 @@ impl Scheduler {
         if self.rules.counts_retries() { 0 } else { self.backlog.held_by_retries() }
     }
 
+    /// Returns the size of the backlog, with `OVERHEAD_BYTES` for each message that retries have let in beyond
+    /// `max_waiting`.
     fn waiting_bytes(&self) -> usize {
         let excess = self.beyond_prefetch().min(self.backlog.len().saturating_sub(self.rules.max_waiting));
         self.backlog.bytes() + excess * OVERHEAD_BYTES
@@ -574,6 +579,8 @@ impl Scheduler {
         self.receiving -= wanted;
     }
 
+    /// Adds a received message. Asks for a release if it has already waited too long in the source, or if it is a prime
+    /// suspect that must first return to the queue until all calls have ended.
     pub(super) fn arrive(&mut self, in_flight: Box<InFlight>) {
         if self.rules.is_overdue(in_flight.place.age) {
             self.release_unpinned();
@@ -667,6 +674,8 @@ impl Scheduler {
         self.releases.are_pending()
     }
 
+    /// Returns true if a release can begin. It waits for all receives to end, because those would make the source fetch
+    /// again.
     pub(super) fn may_release(&self) -> bool {
         self.releases.is_due() && self.receiving == 0
     }

@@ -89,6 +89,9 @@ impl Settler {
 }
 
 /// Returns a message to the scheduler for the delay of its retry or requeue. It keeps its key.
+///
+/// The broker gets no settlement, and still has an earlier attempt. So the next one is stored through the source, and
+/// kept in the notes unless the source is sure to restore it. A redelivery then continues with it.
 pub(super) fn retry_in_place(control: &Control, mut in_flight: Box<InFlight>) {
     let (delay, mut is_retry) = match in_flight.verdict.settlement {
         Settlement::Nack(Nack::Retry { delay, .. }) => (delay.unwrap_or_default(), true),

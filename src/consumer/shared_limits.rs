@@ -1,8 +1,11 @@
-//! The task that reserves permits of the shared rate limits, and finds out when a pause of such a limit has ended.
+//! The task that reserves time slots of the shared rate limits, and finds out when a pause of such a limit has ended.
 //!
-//! A shared limit lives in a store, such as a database, and each call needs one of its time slots. The scheduler does no
-//! I/O, so it only sets `lacks_permits` in the view. This task asks the store without the consumer's lock, and adds the
-//! reply.
+//! A shared limit lives in a store, such as a database, and each call needs one of its slots. *Permit* is another word
+//! for a slot, used in the scheduler and in the log. `Permits`, in `broker/shared_limit/slots.rs`, holds the slots of all
+//! limits, and decides what to ask for.
+//!
+//! The scheduler does no I/O, so it only sets `lacks_permits` in the view. This task asks the store without the
+//! consumer's lock, and adds the reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +25,10 @@ const LOG: &str = "windlass::consumer::reserver";
 /// The pauses while the store fails.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50)).with_max(Duration::from_secs(1));
 
-/// Runs until the consumer stops, and then hands back the unused slots. The limits have the order of the scheduler's permits.
+/// Runs until the consumer stops, and then hands back the unused slots.
 ///
-/// A shutdown does not interrupt a request, because the slots in its reply would be lost.
+/// `limits` must be in the order in which `SharedLimit::permits` has left them, because `Permits` knows a limit only by
+/// its index. A shutdown does not interrupt a request, because the slots in its reply would be lost.
 pub(super) async fn run(control: Arc<Control>, limits: Vec<SharedLimit>) {
     let mut failures = 0_u32;
     loop {
@@ -47,12 +51,13 @@ fn is_stopping(view: View) -> bool {
     matches!(view.status, Status::Stopping | Status::Stopped)
 }
 
-/// Returns the slots of calls that have not started, such as those of a daily quota that wait for a faster limit.
+/// Hands back the slots of calls that have not started, such as those of a daily quota that wait for a faster limit.
 async fn refund_unused(control: &Control, limits: &[SharedLimit]) {
     for (index, limit) in limits.iter().enumerate() {
         let request =
             control.update(|state, now| state.scheduler.rates.shared.as_mut()?.refund_unused(index, now));
         let Some(request) = request else { continue };
+        // A store has no separate operation for a refund. This request asks for 0 slots, and carries the unused ones.
         if let Err(error) = limit.reserve(request, &*control.clock).await {
             tracing::info!(
                 target: LOG,
@@ -63,7 +68,10 @@ async fn refund_unused(control: &Control, limits: &[SharedLimit]) {
     }
 }
 
-/// Asks each store whose slots are missing.
+/// Sends a request to each store that needs one: for missing slots, to hand back expired ones, or to check a pause.
+///
+/// Each reply is added before the next request is made, because a limit is asked only for calls that the earlier ones
+/// allow.
 async fn reserve(control: &Control, limits: &[SharedLimit]) -> Result<()> {
     for (index, limit) in limits.iter().enumerate() {
         let request = control.update(|state, now| {
@@ -79,6 +87,7 @@ async fn reserve(control: &Control, limits: &[SharedLimit]) -> Result<()> {
     Ok(())
 }
 
+/// Backs off after this number of `failures` in a row, and tells the stall detector why no call starts.
 async fn pause_after(control: &Control, error: &Error, failures: u32) {
     let cause = Chain(error).to_string();
     if failures == 1 {

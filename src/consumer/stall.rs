@@ -161,11 +161,13 @@ impl StallDetector {
         self.checks.skip(until);
     }
 
-    /// Records that the consumer does not hang.
+    /// Records that the consumer does not hang: a call or a settlement has ended, or a release has begun. The wait for
+    /// workers, keys or limits then counts from now.
     pub(super) fn note_movement(&mut self, now: Instant) {
         self.moved_at = now;
     }
 
+    /// Records that a message was acked or dead-lettered, which ends the setbacks.
     pub(super) fn note_finished_message(&mut self) {
         self.setbacks = None;
     }

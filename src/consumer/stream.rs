@@ -287,6 +287,7 @@ impl StreamState {
         async move {
             let Some((settling, in_flight)) = settling else { return Ok(()) };
             let result = settling.await;
+            // A stream has no events, and shows no statistics. So the usual ack needs no report, which saves a lock.
             if !(in_flight.is_acked_at_first_attempt()
                 && result.is_ok()
                 && in_flight.notes == Notes::default())

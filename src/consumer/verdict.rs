@@ -81,8 +81,11 @@ pub(super) fn decide(
     Verdict { outcome, settlement: nack.into(), failure }
 }
 
-/// Returns the requeue that replaces a nack, if the service is known to be away or busy, and the program has left the nack
-/// open.
+/// Returns the requeue that replaces a nack, if the service is known to be away or busy, and the program has left the
+/// nack open.
+///
+/// A nack is *left open* if it is a retry of a transient error without its own delay, or the default nack for exhausted
+/// retries, an open circuit or a full route. Any other counts as a decision of the program, and stays.
 fn wait_for_service(
     error: &HandlerError,
     chosen: &Nack,

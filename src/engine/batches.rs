@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::driver::{Action, CALL_TIMEOUT};
 
-/// The most retries and dead letters in one batch.
+/// The most retries and dead letters in one batch. They are called *copies*, because each stores a changed copy of its
+/// message.
 ///
 /// Each may need a publish, and a timeout fails the whole batch, including the copies that the broker has stored.
 const MAX_COPIES: usize = 256;

@@ -56,6 +56,9 @@ impl CrashTracker {
     }
 
     /// Returns true if lost connections have raised the count so far that the next process would take them for crashes.
+    ///
+    /// That process knows nothing of these connections, so one more lost delivery would make the message a prime suspect
+    /// there. `fetch.rs` replaces such a message with a copy, whose count starts at 0.
     pub(super) fn is_misleading(&self, message: &Message) -> bool {
         message.unsettled_deliveries() >= Message::PRIME_SUSPECT - 1
             && message.crashes() < Message::SUSPICIOUS

@@ -100,7 +100,8 @@ impl SourceFacts {
         }
     }
 
-    /// Returns the store that a reader uses. A tool uses none, and a marker is read only for retries in place.
+    /// Returns the store that a reader uses. A marker is read only for retries in place. A reader without
+    /// `counts_crashes` uses no store: a tool, a caller of `receive`, or the outbox relay.
     pub(super) fn retry_store_for(&self, reader: Reader) -> RetryStore {
         match self.retry_store {
             RetryStore::Marker if !reader.retries_in_place => RetryStore::None,

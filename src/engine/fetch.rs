@@ -268,6 +268,7 @@ impl<D: Driver> Shared<D> {
         if now.saturating_duration_since(leased_at) < CALL_TIMEOUT / 8 {
             state.fetch_size.was_fast(max);
         }
+        // The fetch was too small for the demand: it came back full, and a receiver is waiting.
         let is_short = state.receivers.count > 0 && messages.len() >= max;
         state.rate.note_fetch(now, is_short);
         let store = self.driver.facts().retry_store_for(state.budget.limits.reader);
@@ -297,6 +298,8 @@ impl<D: Driver> Shared<D> {
                 }
                 self.start(state, claim, Action::Retry { message, delay: Duration::ZERO });
             } else {
+                // On SQS and NATS, the broker has also counted the deliveries that this source only postponed or
+                // requeued.
                 let attempt = message.attempt().saturating_sub(state.postponements.get(&message));
                 if has_headers {
                     message = message.without_origin_header();
@@ -320,7 +323,8 @@ impl<D: Driver> Shared<D> {
 
     /// Returns true if a copy may replace a message, to reset its unsettled deliveries. The copy loses its place.
     ///
-    /// A lease outlives a lost connection, and a partition keeps its order, so those brokers get no copy.
+    /// A lease outlives a lost connection, and a partition keeps its order, so those brokers get no copy. Nor does an
+    /// ordered source or a queue with a single consumer, where later messages must not overtake it.
     fn may_reset_count(&self, state: &Locked<'_, D>) -> bool {
         state.budget.limits.reader.counts_crashes
             && self.capabilities.lease.is_none()

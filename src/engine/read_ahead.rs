@@ -157,7 +157,8 @@ impl ReadAheadCap {
         self.0 = Some(if was_quick { (before + GROWTH).min(MAX_AHEAD) } else { before / 2 });
     }
 
-    /// Returns the number of messages that may be buffered.
+    /// Returns the number of messages that may be buffered. Before the first settlement, that is none, unless the program
+    /// collects a large batch.
     pub(super) fn get(&self, in_flight: usize) -> usize {
         self.0.unwrap_or(in_flight.saturating_sub(COLLECTING_THRESHOLD))
     }

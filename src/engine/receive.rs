@@ -149,6 +149,7 @@ impl<D: Driver> Shared<D> {
         state.receivers.wanted += wanted;
         if state.receivers.count == 2 {
             state.receivers.have_overlapped = true;
+            // Concurrent receivers get their messages in any order, so fetches may overtake each other, too.
             state.parallel_fetches.allow(self.driver.facts().concurrent_fetches);
         }
         // A consumer that keeps an order has one receiver, so all its free workers wait for this call.

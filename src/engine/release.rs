@@ -101,6 +101,9 @@ impl<D: Driver> Shared<D> {
         self.closed.get_or_init(|| self.close_once()).await.clone()
     }
 
+    ///
+    /// The first two steps must come before the phase changes: afterwards, the buffer is empty, and the marker is no
+    /// longer written. The driver closes last, because the requeues need it.
     async fn close_once(self: &Arc<Self>) -> Result<()> {
         let end = after(self.clock.now(), CLOSE_TIMEOUT);
         self.settle_last_delivery();

@@ -73,6 +73,9 @@ impl RetryMarker {
     }
 
     /// Frees the lines whose delivery has ended. Call this before the messages of a fetch are [matched](Self::find).
+    ///
+    /// `has_returns` is true if the fetch has a message that was delivered before. `is_held` tells whether this source
+    /// still owns the delivery with a receipt number.
     pub(super) fn check_holders(&mut self, has_returns: bool, mut is_held: impl FnMut(u64) -> bool) {
         if take(&mut self.has_paused_since_check) || has_returns {
             for (_, name) in self.held.extract_if(|number, _| !is_held(*number)) {
@@ -154,6 +157,8 @@ impl RetryMarker {
             .is_none_or(|next| has_returns && next <= now && (self.has_paused_since_read || !is_keyed))
     }
 
+    /// Merges the stored lines into the known ones. A line that is no longer stored stays only if a delivery holds it, or
+    /// if it is this source's own. One whose removal is not written yet does not come back.
     pub(super) fn read(&mut self, stored: &[Bytes], now: Instant, wall: SystemTime) {
         (self.next_read, self.has_paused_since_read) = (Some(after(now, READ_INTERVAL)), false);
         self.lines.retain(|_, line| line.holder.is_some() || line.is_own && !has_expired(line.retry, wall));

@@ -3,6 +3,10 @@
 //! A settlement moves its delivery from the buffer into a lane of `batches.rs`. The task of that lane calls the driver,
 //! and passes each result to the caller through `reply.rs`. After a failure, `follow_up` must give the delivery a next
 //! action for as long as this source owns it. Otherwise, the message stays hidden until its lease or its connection ends.
+//!
+//! A dead letter that its queue refuses goes back to the original queue as a retry with a *mark*
+//! (`DeadLetter::mark_pending`). The fetch that finds the mark tries the move again, and the program never sees the
+//! message.
 
 use std::borrow::Cow;
 use std::pin::pin;
@@ -58,12 +62,15 @@ impl<D: Driver> Shared<D> {
                         .note_settlement(self.clock.now() < after(since, self.buffer_timeout() / 2));
                 }
                 let attempt = message.attempt().saturating_add(receipt.retries());
+                // Lets the next delivery show that this one was dropped, so that a second drop postpones the message.
                 if let Settlement::Nack(nack) = settlement
                     && nack.cause().code() == Message::DROPPED
                 {
                     let marked = message.clone().with_attempt(attempt).marked_as_dropped();
                     self.driver.note_mark(&claim.token, &marked.with_id_origin());
                 }
+                // After a plain requeue, the same message returns and needs its stored attempt. Any other settlement
+                // removes the message, or replaces it with a copy that has the attempt.
                 if !matches!(settlement, Settlement::Nack(Nack::RequeueNow { .. }))
                     && state.marker.finish(receipt.number())
                 {
@@ -253,6 +260,7 @@ impl<D: Driver> Shared<D> {
             let started = self.clock.now();
             let mut results = self.send_batch(&self.for_driver(actions), started).await;
             took = self.clock.now().saturating_duration_since(started);
+            // The usual case: a batch of acks has succeeded, and nothing needs a follow-up.
             if lane != Lane::OTHERS && results.iter().all(Result::is_ok) {
                 self.with(|state| state.recovery.succeed(Call::Settle));
                 actions.clear();

@@ -21,12 +21,20 @@
 //! - The **excess** is what was prefetched for quick handlers, and cannot start soon because they have become slow.
 //! - A **release** requeues the ready messages and stops the fetching, until the next `receive`.
 //! - The **sweep** is the timer task in `sweep.rs`.
+//! - A **pause** is the backoff after a failed call of the driver. Nothing is fetched or received during it.
+//! - A **claim** is the driver's token for a delivery, with the start of its lease. Settling a message needs it.
+//! - A **held retry** waits in this process for its delay, as when the broker has refused it. See `retries.rs`.
+//! - An **ordered source** has `budget.limits.ordered`. It never requeues or sorts ready messages because of their wait.
+//! - A **probe** is a small fetch that looks for urgent messages while an excess is kept. See `priority_probe.rs`.
 //!
 //! # Changing the size of a fetch
 //!
 //! [`State::room`] has the formula, and [`State::plan`] turns it into calls of the driver. If the room is too large,
 //! messages wait here while other consumers are idle. If it is 0 while a receiver waits, no fetch starts. So code that
 //! frees room, or ends a pause, must then call `Shared::fetch_if_needed`, or that receiver can hang.
+//!
+//! The inputs have their own files: `read_ahead.rs` for the read-ahead, `budget.rs` for the prefetch limits, and
+//! `parallel_fetches.rs` for the driver's limit on one fetch.
 
 use std::time::{Duration, Instant};
 
@@ -65,7 +73,8 @@ pub(super) const MOST_KEYLESS: u32 = 10;
 ///   So call `Shared::sweep_at` whenever you set one of those.
 pub(super) struct State<T> {
     pub(super) phase: Phase,
-    /// The number of releases whose task has not ended.
+    /// The number of releases whose task has not ended. It can be above 0 in any phase, because a `receive` or a close
+    /// does not wait for them. The exception is a `receive` from a keyed queue whose order is left to the consumer.
     pub(super) releases: usize,
     pub(super) receivers: Receivers,
     /// The measured rate of `receive`, from which the read-ahead follows.
@@ -286,6 +295,10 @@ impl<T> State<T> {
     }
 
     /// Returns true if more messages are ready than in flight, and requeuing them would break no order.
+    ///
+    /// A single receiver may rely on the order of the queue without saying so. So there must have been several at once,
+    /// or the broker itself must keep the order of the keys. This is the test for the early requeue in `sweep.rs`. A
+    /// queue that sorts by priority has its own in `keeps_excess`.
     pub(super) fn has_excess(&self) -> bool {
         (self.receivers.have_overlapped || self.keys.is_left_to_broker)
             && !self.budget.limits.ordered
@@ -321,11 +334,13 @@ impl<T> State<T> {
         match self.probe.excess {
             Excess::None => is_large,
             Excess::Held => is_large || ready > self.read_ahead() || self.batches.settling() > needed,
+            // The sweep has ended the wait. `plan` resets this state, and its window lets the driver requeue.
             Excess::Overdue => false,
         }
     }
 
-    /// Returns a fetch of all that was `pushed` and of the most urgent messages of the queue. `None` if no probe is due.
+    /// Returns a fetch of all that was `pushed` and of the most urgent messages of the queue. `None` if no probe is due,
+    /// and the driver holds too few messages for an excess of its own.
     fn plan_probe(&mut self, pushed: usize) -> Option<(Plan, Prefetch)> {
         if !self.probe.is_probe_due() && pushed <= MIN_EXCESS {
             return None;
@@ -372,9 +387,11 @@ impl<T> State<T> {
         // A window of 0 would stop the deliveries.
         let window = (max + self.unsettled()).max(1);
         let plan = match (&self.phase, last) {
+            // A close needs no further call of the driver from this task, and a release needs exactly one.
             (Phase::Closing { .. }, _) | (Phase::Released, Some(Plan::StopDeliveries)) => return None,
             (Phase::Released, _) => Plan::StopDeliveries,
             (Phase::Open, _) if max > 0 => {
+                // Each receiver without a ready message gets one, even above the limit in bytes.
                 let needed = self.receivers.count.saturating_sub(self.buffer.ready());
                 let max = self.parallel_fetches.begin(max);
                 let bytes = self.budget.fetch_bytes(self.buffer.bytes(), needed);
@@ -390,16 +407,18 @@ impl<T> State<T> {
     }
 }
 
-/// What the fetches have shown about the keys of the queue. `keys.rs` updates it, and logs the warnings.
+/// What the fetches have shown about the keys of the queue. `keys.rs` updates it, logs the warnings, and defines the
+/// terms.
 #[derive(Default)]
 pub(super) struct KeyTracker {
     /// True after the warning that later messages of a key will overtake a retry.
     pub(super) has_warned_of_reordering: bool,
-    /// True if the queue was keyed at the last fetch.
+    /// True if the broker enforced a limit per key at the last fetch.
     pub(super) was_keyed: bool,
-    /// True while a consumer with `ordered_by_key` can leave the order to the broker.
+    /// True while a consumer with `ordered_by_key` can leave the order to the broker. A requeue then reorders no key.
     pub(super) is_left_to_broker: bool,
-    /// True while the broker has only messages that wait for their keys.
+    /// True while the broker has only messages that wait for their keys. The consumer then starts an incomplete batch,
+    /// and can report a stall.
     pub(super) are_blocking: bool,
     /// The number of messages without a key. It jumps to [`MOST_KEYLESS`] at the first one with a key.
     keyless: u32,
@@ -407,6 +426,8 @@ pub(super) struct KeyTracker {
 
 impl KeyTracker {
     /// Counts a message of an ordered queue. Returns true once, if none of the first ones has a key.
+    ///
+    /// Retries and redeliveries are skipped, so that one message without a key does not count several times.
     pub(super) fn lacks_keys(&mut self, message: &Message) -> bool {
         if self.keyless == MOST_KEYLESS || message.attempt() > 1 || message.unsettled_deliveries() > 0 {
             return false;

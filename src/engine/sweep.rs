@@ -123,6 +123,8 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Returns the time of the next sweep, or `None` if nothing waits for one. Closing ends all waits.
+    ///
+    /// It wakes the receivers when a pause has ended, or when a held retry has, which is then ready or frees room.
     fn sweep(self: &Arc<Self>, state: &mut Locked<'_, D>) -> Option<Instant> {
         let (now, is_closing) = (self.clock.now(), state.is_closing());
         let is_over = |end: Instant| end <= now || is_closing;
@@ -209,6 +211,7 @@ impl<D: Driver> Shared<D> {
         if is_stuck && !state.budget.limits.ordered {
             self.requeue_prefetched(state);
         }
+        // What is still ready must stay: the messages of an ordered source, and retries that have waited here.
         if is_stuck {
             for number in state.buffer.restart_waits(now) {
                 if state.buffer.claim(number).is_some_and(|claim| owns(claim)) {

@@ -308,7 +308,8 @@ impl Context {
         self.token()
     }
 
-    /// Returns the token for windlass itself. Unlike a program, it never turns a cancellation into a success.
+    /// Returns the token for windlass's own use. Unlike `cancellation`, this does not mark it as watched, so an `Ok`
+    /// after a cancellation still counts as a success.
     pub(crate) fn token(&self) -> &CancellationToken {
         self.cancellation.as_ref().unwrap_or_else(|| self.record.token(&self.origin.shutdown))
     }

@@ -190,8 +190,11 @@ impl HandlerError {
         }
     }
 
-    /// Looks for a `HandlerError` in a chain. Returns its class if it has a [`Failure`] and wrappers, whose text is
-    /// worth keeping. Otherwise, returns the error itself.
+    /// Looks for a `HandlerError` in a chain.
+    ///
+    /// - `Ok` has its class, if it has a [`Failure`] and wrappers, whose text is worth keeping.
+    /// - `Err(Some(..))` has the error itself, if it is the outermost one or has no `Failure`.
+    /// - `Err(None)` means that the chain has none.
     fn find(error: &(dyn StdError + 'static)) -> Result<Class, Option<Self>> {
         for (depth, link) in chain(error).enumerate() {
             if let Some(failure) = link.downcast_ref::<Failure>() {

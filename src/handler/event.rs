@@ -165,7 +165,7 @@ impl Record {
         }
     }
 
-    /// Shares this record, in the memory of an `earlier` one if nothing else refers to that.
+    /// Puts this record into an `Arc`. Reuses the allocation of an `earlier` one if nothing else refers to that.
     #[inline]
     pub(crate) fn shared(self, earlier: Option<Arc<Self>>) -> Arc<Self> {
         let Some(mut earlier) = earlier else { return Arc::new(self) };

@@ -319,6 +319,8 @@ struct Bulk {
 /// The messages for each destination are a [`Bulk`], and keep their order by the rules of `publish_all`. With one worker,
 /// those of several calls must also reach a queue in the order of the calls. They do if all start at once, on a path that
 /// is open (see [`Admission`]). Any other call waits for the earlier ones, and keeps its worker.
+///
+/// A *path* is a queue with a delay. It is *open* for `OPEN_TIME` after the broker has confirmed a message on it.
 struct Pipeline {
     broker: Broker,
     /// Each call that has freed its worker holds a read lock. A call that may not overlap waits for them with the write

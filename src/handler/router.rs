@@ -508,6 +508,7 @@ impl<O: Send> Call<O> for WithPolicy<O> {
         }
         Box::pin(async move {
             let context = context.child();
+            // A route of a nested router can note its own timeout during the call, which then replaces this one.
             let has_inner_timeout = || context.record().route_timeout() != policy.timeout;
             let start = || call.call(context.clone(), envelope);
             guarded(start, policy.timeout, &**context.clock(), has_inner_timeout, || context.token().cancel())

@@ -69,7 +69,8 @@ impl Losses {
         self.during_one_call = 0;
     }
 
-    /// Counts a delivery that has waited in vain for the call of an earlier one.
+    /// Counts a delivery that was lost while it waited for the call of an earlier one. That call has then outlasted
+    /// several deliveries, so these losses are never excused.
     pub(crate) fn count_wait(&mut self) {
         self.total = self.total.saturating_add(1);
         self.during_one_call = self.during_one_call.saturating_add(1);
@@ -104,6 +105,9 @@ pub(crate) fn dead_letter(
     Some(Nack::dead_letter(Cause::new("too_many_deliveries").with_detail(detail)))
 }
 
+/// Returns the detail for the dead letter, if the message has reached a limit on its losses, its crashes or its
+/// deliveries.
+///
 /// The broker's own count is not enough: since RabbitMQ 4.3, that of a quorum queue leaves out `consumer_timeout`.
 fn too_many_deliveries(
     message: &Message,
@@ -243,6 +247,8 @@ pub(crate) enum Suspicion {
 impl Suspicion {
     pub(crate) fn of(message: &Message, losses: Losses, broker: Capabilities) -> Option<Self> {
         let facts = message.crash_facts();
+        // This process has survived both its lost connections and its lost deliveries. They can be the same events, so
+        // only the larger number is subtracted.
         let crashes = message.crashes().min(message.unsettled_deliveries().saturating_sub(losses.total()));
         if crashes >= Message::SUSPICIOUS {
             Some(Self::Crashes(crashes))

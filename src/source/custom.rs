@@ -42,7 +42,8 @@ const SETTLEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const RECEIVE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(100)).with_max(Duration::from_secs(5)).with_jitter(0.0);
 
-/// The number of returns in a row that are enough, if they have the same id, and if only their bodies are equal.
+/// The number of retries in a row that must return without a higher attempt before `AttemptCheck` warns: if they have the
+/// same id, and if only their bodies are equal.
 const RETURNS_WITH_ID: u32 = 2;
 const RETURNS_WITHOUT_ID: u32 = 10;
 

@@ -3,6 +3,9 @@
 //! One sweep renews all leases, and finds the deliveries that the broker has taken back. So a message needs no separate task
 //! or timer. The owner of a keeper locks it, and the keeper calls the source with that lock held. A panic of the
 //! source becomes an error, because it would otherwise interrupt a change of the owner's state.
+//!
+//! A delivery that the broker has taken back is *lost*. One is *parked* while the source knows that it only waits, so
+//! that it does not delay the move of its partition.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -208,6 +211,8 @@ impl Keeper {
                 false => self.kind_of_loss(id),
             },
             Lease::Lost(loss) => loss,
+            // A lease that is not yet due for renewal still holds, and a message that was never parked has only just
+            // arrived. For all others, ask the source.
             Lease::RenewAt(due) if now < due => return None,
             Lease::None if !was_parked => return None,
             _ => self.is_stale(id).then(|| self.kind_of_loss(id))?,

@@ -14,7 +14,8 @@ pub struct KeyFacts {
     /// True for a keyed queue whose broker only delivers in order, as RabbitMQ and Kafka do. Its consumer or stream must
     /// run one message of a key at a time, and retry in place. This is known when the source opens, and does not change.
     pub is_left_to_consumer: bool,
-    /// True if the program has declared the queue itself and never asked for keys, although the arguments allow them.
+    /// True if a RabbitMQ queue counts as keyed only because of the arguments in the program's own topology. The program
+    /// has never asked for keys, so messages without one get no warning.
     pub(crate) are_optional: bool,
 }
 
@@ -24,6 +25,7 @@ impl KeyFacts {
         Self { max_per_key, has_waiting, ..Self::default() }
     }
 
+    /// Returns true if the broker itself keeps the order of each key, by delivering one of its messages at a time.
     pub(crate) fn keeps_order(self) -> bool {
         self.max_per_key == Some(1)
     }
@@ -37,6 +39,7 @@ impl KeyFacts {
 /// The [`KeyFacts`] of a driver, which must report them without a lock.
 #[derive(Default)]
 pub(crate) struct LastKeyFacts {
+    /// 0 stands for `None`.
     max_per_key: AtomicU32,
     has_waiting: AtomicBool,
 }

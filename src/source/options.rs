@@ -238,6 +238,8 @@ impl SourceOptions {
         if self.discard_dead_letters {
             self.check_discarding(queue)?;
         }
+        // A queue must be its own dead-letter queue exactly if its name marks it as one. A queue of another broker may
+        // have the same name.
         let is_elsewhere = self.dead_letter_broker.is_some() && !is_dead_letter_queue(queue);
         if is_elsewhere || (self.dead_letters_of(queue) == queue) == is_dead_letter_queue(queue) {
             return Ok(());

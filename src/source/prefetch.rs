@@ -43,9 +43,12 @@ pub(crate) struct Reader {
     pub(crate) call_timeout: Option<Duration>,
     /// True if it needs the number of [crashes](super::crashes). The source may then replace a message with a copy, to count
     /// them.
+    ///
+    /// All consumers and streams set it, except the outbox relay. So the engine also uses it to tell them from tools and
+    /// from plain calls of `receive`: for its warnings about keys, and to choose a retry store.
     pub(crate) counts_crashes: bool,
-    /// True if it orders the messages by their own keys, as with `ordered_by_key`. That order applies only while the broker
-    /// keeps none.
+    /// True if it orders the messages by their own keys: with `ordered_by_key`, or by default on a keyed queue whose
+    /// order is left to the consumer. That order applies only while the broker keeps none.
     pub(crate) is_ordered_by_key: bool,
     /// True if a failed message with a key waits in the process, as with `ordered_by`.
     pub(crate) retries_in_place: bool,

@@ -2,6 +2,9 @@
 //!
 //! A message first waits for a slot of its key, then for a slot of its route, and is then *ready* for the scheduler to
 //! start.
+//!
+//! A *failing key* is one whose first message waits here for a retry in place. A *pinned* message stays when a release
+//! requeues the others.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -122,11 +125,14 @@ impl Backlog {
         self.routes.waiting()
     }
 
-    /// Returns true if new messages with a key could only wait.
+    /// Returns true while a message with an unknown key (`Place::ANY_KEY`) waits or runs. New messages with a key could
+    /// then only wait.
     pub(super) fn has_any_key(&self) -> bool {
         !self.behind_any_key.is_empty() || self.queues.contains_key(&Place::ANY_KEY)
     }
 
+    /// Returns true if nothing makes this message wait in `behind_any_key`. One with an unknown key needs all keys to be
+    /// free, and blocks them all.
     fn may_join_key_queue(&self, place: &Place) -> bool {
         if place.key == Some(Place::ANY_KEY) {
             self.queues.is_empty()
@@ -183,6 +189,8 @@ impl Backlog {
         self.push_ready(in_flight);
     }
 
+    /// Moves on a message that has the slot of its key, or needs none: to the rest of a delay from an earlier delivery,
+    /// to the queue of its route, or to the ready messages.
     fn push_ready(&mut self, mut in_flight: Box<InFlight>) {
         if let (Some(key), Some(due)) = (in_flight.place.key, in_flight.place.resumes_at.take()) {
             let failing = self.interrupted.remove(&key).or_else(|| failed_elsewhere(&in_flight));

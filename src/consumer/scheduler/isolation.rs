@@ -30,6 +30,10 @@ struct Isolation {
     stage: Stage,
 }
 
+/// The stages of an isolation. The usual order is `Clearing`, `Cleared`, `Alone`, `Survived`, and then no isolation.
+///
+/// `Draining` happens at most once, when the first prime suspect arrives, and ends with no isolation. `Alone` also ends
+/// at its timeout. `Clearing` and `Cleared` end early if the next message is no longer under suspicion.
 #[derive(Clone, Copy, PartialEq)]
 enum Stage {
     /// The other calls end while the suspect is back in the queue.
@@ -76,6 +80,8 @@ impl Isolator {
         self.budget.allows(suspicion)
     }
 
+    /// Returns true unless an isolation holds back the next message. A suspect must be cleared, and a prime suspect also
+    /// needs the other consumers to wait.
     pub(super) fn allows_start(&self) -> bool {
         self.exclusivity != Exclusivity::Excluded
             && self.isolation.is_none_or(|Isolation { suspicion, stage, .. }| {
@@ -114,7 +120,8 @@ impl Isolator {
         Some(*suspicion)
     }
 
-    /// Records the settlement of a message. Returns true if it has run alone until now.
+    /// Records the settlement of the `message` with this arrival number. Returns true if it has run alone until now.
+    /// `is_quiet` is true if no other message runs or settles.
     pub(super) fn end(&mut self, message: u64, is_quiet: bool) -> bool {
         self.is_collecting &= !is_quiet;
         self.held_by_stream.take_if(|(number, _)| *number == message);

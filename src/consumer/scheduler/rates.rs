@@ -145,6 +145,7 @@ impl Rate {
     }
 
     fn start(&mut self, now: Instant) {
+        // A slightly late start keeps the schedule. A longer gap restarts it, so that idle time allows no burst.
         self.last_due = self.due().filter(|due| now <= after(*due, SLACK)).or(Some(now));
         while let Some(oldest) =
             self.recent.front().filter(|starts| after(starts.last, self.limit.period) <= now)

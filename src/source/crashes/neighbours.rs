@@ -1,6 +1,10 @@
 //! Lets the consumers and streams of a tokio runtime wait while one of them runs a prime suspect.
 //!
 //! A crash ends them all. Without this, a poison message in one queue would dead-letter the slow jobs of another.
+//!
+//! Each consumer or stream is a *member* of its runtime's group, and the others are its neighbours. One member at a time
+//! can make a *request* with `exclude`. The others then return their messages, leave `active`, and wait in `stand_by`.
+//! The request ends when its `Exclusion` is dropped, or when a waiting member reaches its time limit.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
