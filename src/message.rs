@@ -1,5 +1,9 @@
 //! Messages and their headers.
 
+// In this module, a *copy* is any message that windlass stores in place of a received one, such as a retry or a dead letter.
+// `is_copy` and `into_copy` are narrower: they mark a stored message that is published again, mainly by an operator's
+// *command* (a redrive, an import or a move). Some drivers set the mark, too, as on a dead letter for another broker.
+
 #[cfg_attr(not(any(feature = "amqp10", feature = "rabbitmq")), allow(unreachable_pub))]
 pub(crate) mod amqp;
 mod headers;
@@ -53,6 +57,7 @@ const MAX_ERROR_CHARACTERS: usize = 250;
 pub struct Message {
     content: Arc<Content>,
     metadata: Option<Arc<dyn Any + Send + Sync>>,
+    /// The retry options of a BullMQ job, which override the consumer's retry policy.
     retry_rule: Option<Arc<RetryRule>>,
     received_at: SystemTime,
     /// In milliseconds since the Unix epoch.
@@ -89,12 +94,13 @@ struct Content {
     large_numbers: Vec<u64>,
     /// The hash of the body that the message had at the position in its id, if a copy has stored it.
     first_hash: Option<Box<str>>,
-    /// True if a command publishes a stored message again.
+    /// True if a stored message is published again, as by a command. See `Message::into_copy`.
     is_copy: bool,
-    /// True if an operator has changed that copy.
+    /// True if an operator has changed that copy. BullMQ redrives a job in place, so it must store the changes first.
     is_edited: bool,
     /// See [`Message::grouped_by_key`].
     is_grouped_by_key: bool,
+    /// See `Message::transient`.
     is_transient: bool,
     last_error: Option<Box<str>>,
     jitter_seed: JitterSeed,
@@ -239,6 +245,7 @@ impl Message {
         &self.content.body
     }
 
+    /// Returns true if the body is null and not just empty, as in a Kafka record that deletes its key.
     pub(crate) fn is_tombstone(&self) -> bool {
         self.body().is_empty() && self.headers().get(Self::TOMBSTONE) == Some(&HeaderValue::Bool(true))
     }
@@ -484,6 +491,7 @@ impl Message {
             id_origin: IdOrigin::Stored,
             is_before_forward: false,
         };
+        // `edit` would clone the shared content, and most messages have nothing to reset.
         if !sent.is_copy() && sent.last_error().is_none() {
             return sent;
         }
@@ -518,6 +526,7 @@ impl Message {
         self.unsettled_deliveries.saturating_sub(self.crash_facts.lost_connections.into())
     }
 
+    /// Returns true if the message has been in so many crashes that a few more dead-letter it.
     pub(crate) fn is_prime_suspect(&self) -> bool {
         self.crashes() >= Self::PRIME_SUSPECT
     }

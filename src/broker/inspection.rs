@@ -1,4 +1,8 @@
 //! The methods of [`Broker`] that serve the tools for operators: counts, reports, and the caveats of a copy.
+//!
+//! A *copy* is a stored message that a redrive, an import or a move publishes again. A *report* has the facts about a queue
+//! that only RabbitMQ's management API knows, and the *catalog* lists the queues with their reports. A *wait queue* is a
+//! RabbitMQ queue in which windlass keeps the delayed messages of another one.
 
 use futures::TryFutureExt;
 

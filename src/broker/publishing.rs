@@ -104,6 +104,8 @@ impl Broker {
             while results.is_empty() {
                 // If the broker keeps up, nothing else would let other tasks run.
                 let progress = ready!(poll_proceed(context));
+                // One step starts messages until it is full, the input has none ready, or `admission` makes the next one
+                // wait. That one is only peeked at, so it stays in the input.
                 let (count_before, bytes_before) = (admission.count, admission.bytes);
                 while admission.count - count_before < STEP_COUNT
                     && admission.bytes - bytes_before < STEP_BYTES
@@ -125,6 +127,7 @@ impl Broker {
                     admission.finish(size);
                     results.push_back((tag, result));
                 }
+                // Nothing has moved, so only the input or a confirmation can wake this stream again.
                 if !has_started && results.is_empty() {
                     let has_ended = unconfirmed.is_empty() && messages.is_terminated();
                     return if has_ended { Poll::Ready(None) } else { Poll::Pending };
@@ -282,7 +285,8 @@ impl Broker {
         if compression == Compression::None { self } else { Self(self.0, compression) }
     }
 
-    /// Returns the message to publish. A copy keeps its bytes, because other programs may read its queue.
+    /// Returns the message to publish, compressed if that makes it smaller. A copy, such as that of a redrive or a move, keeps
+    /// its bytes, because other programs may read its queue.
     pub(super) fn compress(&self, message: Message) -> Result<Message> {
         let (compression, bytes) = (self.1, message.body().len());
         // Consumers refuse a body that expands beyond their limit, but accept a plain one of that size.

@@ -181,6 +181,8 @@ impl SharedLimit {
         let grant = granted.map_err(|error| error.with_context("limit", &**name))?;
         let received = clock.now();
         let granted_at = store_clock.lock().translate(grant.now, sent, received);
+        // A request that has got too few slots is repeated after a time with jitter. This seed varies between requests, and
+        // comes from the clock in a test, so that each run is the same.
         let refusal_seed = (grant.at_once + grant.spaced < request.calls).then(|| {
             let refusal =
                 clock.next_jitter_seed().map_or_else(|| REFUSALS.fetch_add(1, Ordering::Relaxed), u64::from);
@@ -212,7 +214,8 @@ impl SharedLimit {
         }
     }
 
-    /// Returns a slot before it begins, so that the next request overlaps with the wait for it.
+    /// Returns a slot before it begins, so that the next request overlaps with the wait for it. `expired` is the slot that
+    /// the caller has just missed, which the next request hands back.
     async fn next_slot(&self, expired: Option<Slot>, clock: &dyn Clock) -> Result<Slot> {
         let callers = &self.0.callers;
         let waiting = Waiting::new(&callers.waiting);
@@ -237,6 +240,7 @@ impl SharedLimit {
         }
     }
 
+    /// Warns if a process with a higher rate has taken all slots for `WARN_AFTER`.
     fn warn_about_rival(&self, slots: &Slots, now: Instant) {
         if let Some(obstacle @ LimitObstacle::Rival { since, .. }) = slots.obstacle(now)
             && now.saturating_duration_since(since) >= WARN_AFTER

@@ -1,6 +1,7 @@
 //! The clock for tests, which moves only when it is advanced.
 //!
 //! An advance stops at each deadline, wakes its sleepers, and waits until nothing more happens at that time.
+//! A *stop* is one such deadline, a *round* is one yield to the runtime, and a *call* is a running call of a handler.
 //!
 //! The tasks of windlass report whether they can run (`tasks.rs`), and handler calls whether they are asleep (`calls.rs`).
 //! For the program's own tasks, a runtime with several threads shows whether its workers are parked. A current-thread
@@ -454,6 +455,7 @@ impl Advance {
         let has_next_stop = state.next_deadline().is_some_and(|next| next <= self.end);
         let is_used_outside = state.outside_uses != self.outside_uses;
         drop(state);
+        // "Own" means those of windlass here: the program has spawned no task.
         let has_only_own_tasks = |runtime: Handle| {
             runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
                 && runtime.metrics().num_alive_tasks() == clock.tasks().alive()
@@ -466,6 +468,10 @@ impl Advance {
 }
 
 /// Yields until no task has run for [`QUIET_ROUNDS`]. `advance` is `None` unless this is one of its stops.
+///
+/// A round is quiet if no sleep or call has begun or ended, no task of windlass is busy, the runtime's workers are parked,
+/// and, with `wait_for_handlers`, every call is asleep. Any other round starts the count again. If a `Limit` is exceeded
+/// first, this gives up, and records that in `Overruns`.
 async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
     let shared = &*clock.0;
     let overruns = &shared.overruns;
@@ -478,6 +484,7 @@ async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
     let never_idles = own_call.is_some() || overruns.never_idles.load(SeqCst);
     let waits_for_handlers = shared.waits_for_handlers.load(SeqCst);
 
+    // `whole` measures this wait, and `unchanged` the part of it since the last progress.
     let mut whole = Period::new();
     let mut unchanged = Period::new();
     let mut progress = clock.progress();
@@ -513,6 +520,7 @@ async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
         if is_stuck || whole.exceeds(if waits_for_handlers { &ENDLESS_WITH_WAITS } else { &ENDLESS }) {
             if !never_idles {
                 overruns.never_idles.store(true, SeqCst);
+                // If no task of windlass is busy, the workers are taken to be busy with those of the program.
                 overruns.ignores_workers.fetch_or(!is_busy, SeqCst);
                 clock.hint(
                     "the clock is advancing although a task is still running; the task may be \
@@ -521,6 +529,7 @@ async fn until_idle(clock: &ControlledClock, advance: Option<Advance>) {
             }
             return;
         }
+        // A yield to tokio does not help work on another thread or in I/O, so give up the CPU, too.
         let runs_elsewhere = threads.is_some() || call.is_some() && !is_busy;
         if runs_elsewhere && unchanged.rounds > EAGER_ROUNDS {
             real_time::sleep(PAUSE).await;

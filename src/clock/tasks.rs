@@ -85,6 +85,8 @@ impl Wake for Busy {
     fn wake(self: Arc<Self>) {}
 }
 
+/// The state of a tracked task. It starts as `Woken`, each poll sets `Waiting` before it runs the future, and a wake-up
+/// sets `Woken` again. `Ended` is final, so that a waker that outlives its task cannot keep the clock busy.
 enum State {
     Waiting,
     Woken { _busy: Busy },

@@ -166,6 +166,7 @@ pub(crate) fn plain_body_within(message: &Message, max_bytes: usize) -> Result<C
         if let Some(plain) = decompress(label, body, max_bytes) {
             return plain.map(Cow::Owned);
         }
+        // An outer codec may have decompressed the body, and left a header that still names the compression.
         if label.starts_with(IDENTITY) {
             return Ok(Cow::Borrowed(body));
         }

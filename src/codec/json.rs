@@ -152,6 +152,7 @@ pub(crate) fn refuse_spring_batch(message: &Message) -> Result<(), BoxError> {
     }
 }
 
+/// Returns the error for a body that serde has refused, with the likely mistake of the producer or the path of the field.
 #[cold]
 fn explain(
     message: &Message,

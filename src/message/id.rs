@@ -1,5 +1,7 @@
 //! The id of a message, and the hashes that recognize a message when its id is not enough.
 //!
+//! A *copy* is a message that windlass stores in place of a received one, such as a retry or a dead letter.
+//!
 //! The origin of an id decides if it can reveal a duplicate. A driver knows the origin when it receives a message. A copy
 //! stores the id like one from a publisher, so the copy gets the origin in a header. The engine removes that header again,
 //! so a handler sees the same ones in each attempt. The header also has the id, because other programs pass headers on to
@@ -140,6 +142,7 @@ impl Message {
         }
     }
 
+    /// Returns true if the id is only a hash of the body, as `unnamed` and `stable_id` create it.
     pub(crate) fn is_unnamed(&self) -> bool {
         self.id().starts_with(UNNAMED)
     }
@@ -164,6 +167,7 @@ impl Message {
         self.id_origin != IdOrigin::FirstDelivery
     }
 
+    /// Returns the part of the message by which a duplicate can be recognized.
     pub(crate) fn identity(&self) -> Identity<'_> {
         if self.id().is_empty() || self.is_unnamed() {
             return Identity::None;
@@ -176,6 +180,7 @@ impl Message {
         })
     }
 
+    /// Reads the header `ID_ORIGIN`. Returns `None` if it names another id, and so was passed on from another message.
     fn identity_in_header(&self) -> Option<Identity<'_>> {
         let origin = self.headers().get(Self::ID_ORIGIN)?.as_str()?.strip_suffix(self.id())?;
         match origin.strip_suffix(' ')? {

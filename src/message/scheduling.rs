@@ -3,6 +3,9 @@
 //!
 //! An expiration is a duration, by which the broker removes a message from its queue. It ends with the first copy. So the
 //! publisher also stores the deadline in a header, which retries and dead letters keep, and which consumers obey.
+//!
+//! A *copy* is a message that windlass stores in place of a received one, such as a retry. An *outbox* is a queue whose
+//! messages a relay publishes to the destinations in their headers. Their priorities and marks are meant for those.
 
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -82,6 +82,7 @@ impl TraceParent {
 
     /// Reads version 00, and the fields of version 00 in later versions, as the recommendation asks.
     fn parse(header: &[u8]) -> Option<Self> {
+        // The fields are hexadecimal: `<version: 2>-<trace id: 32>-<parent id: 16>-<flags: 2>`.
         let (fields, more) = header.split_first_chunk::<55>()?;
         let ends_well = match hex(&fields[..2])? {
             0 => more.is_empty(),
@@ -196,7 +197,7 @@ impl Message {
         })
     }
 
-    /// Sets the trace context of the current span, if the message has none.
+    /// Sets the trace context of the current span, unless the message has one, or is a stored one that is published again.
     pub(crate) fn traced(self) -> Self {
         match current().filter(|_| !self.is_copy() && self.trace_parent().is_none()) {
             Some(SpanContext { parent, state }) => self.edit(|content| {

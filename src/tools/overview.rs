@@ -394,6 +394,7 @@ impl Entry {
         if is_own_location && !self.is_named {
             counts = counts.only_dead_letters();
         }
+        // True if this queue is itself a dead-letter queue.
         let has_letters_of_others = is_own_location || origin_of(&self.queue.name).is_some();
         // A dead-letter queue of its own shows that a queue is meant for a consumer.
         let purpose = if found_letters.is_some() && !is_behind_exchange {
@@ -409,6 +410,7 @@ impl Entry {
             }),
             key_wait,
             retry_wait: survey.keys.as_ref().and_then(|keys| Some(keys.retrying.as_ref()?.wait)),
+            // A queue that only seems to need no consumer is still expected to have one if the user has named it.
             is_storage: has_letters_of_others
                 || purpose == Purpose::Log
                 || purpose != Purpose::Work && !self.is_named,
@@ -473,6 +475,7 @@ impl Entry {
     /// Returns `None` if the dead-letter queue does not exist.
     async fn count_dead_letters(&self, report: Option<&Report>) -> Result<Option<Count>> {
         let counted = match &self.location {
+            // The management API has listed the queue, but not its dead-letter queue.
             Ok(_) if self.queue.report.is_some() && report.is_none() => return Ok(None),
             Ok(location) => self.letters.count_with(location, report).await,
             Err(error) => Err(error.clone()),

@@ -223,6 +223,7 @@ impl Transfer {
             while progress.moved < self.limit && (progress.left > 0 || lags) {
                 let allowed = self.limit - progress.moved;
                 let counted = progress.left.min(allowed);
+                // A count that lags can be too low, so the round may then go beyond it, up to the limit.
                 let wanted = counted..=if lags { allowed } else { counted };
                 progress.total = progress.moved + counted;
                 progress.refused.clear();
@@ -231,11 +232,13 @@ impl Transfer {
                 let has_received_all = round.map_err(|error| MOVE.explain(error, progress.moved))?;
                 let before = std::mem::replace(&mut progress.left, self.count().await?);
                 let refused = progress.refused.len() as u64;
+                // Another round needs messages other than the refused ones, and a queue that publishers do not refill.
                 let is_shrinking = refused < progress.left && progress.left < before;
                 if !has_received_all || !is_shrinking || progress.moved + refused >= self.limit {
                     break;
                 }
             }
+            // On RabbitMQ, `count` lacks the delayed messages: those in wait queues, and those that the queue delays itself.
             let report = self.from.report(&self.queue).await?;
             let waits = self.from.wait_queues(&self.queue, report.as_ref()).await?;
             progress.left += waits.iter().flatten().map(|queue| queue.messages).sum::<u64>();
@@ -268,7 +271,8 @@ impl Transfer {
         Ok(stats.ready + stats.delayed.unwrap_or(0) + stats.in_flight.unwrap_or(0))
     }
 
-    /// Moves the counted messages with a new source, or more within `wanted`. Returns true if it has reached the end of that.
+    /// Moves messages with a new source. `wanted` starts at the number that was counted, and ends at the most that may move.
+    /// Returns true if the round has received that many.
     async fn run_round(
         &self,
         wanted: RangeInclusive<u64>,
@@ -372,11 +376,13 @@ impl Transfer {
     /// Returns `None` if no further message is to be expected.
     async fn next(&self, Round { source, refused, .. }: &Round<'_>) -> Result<Option<Delivery>> {
         let timeout = source.capabilities().lease.unwrap_or_default().saturating_add(LEASE_MARGIN);
+        // Here, `round` counts the quiet periods.
         for round in 0..timeout.as_secs() / QUIET.as_secs() {
             if let Some(delivery) = within(&*self.from.clock(), QUIET, source.receive()).await {
                 return delivery.map(Some);
             }
             let stats = self.from.stats_with(&self.queue, &self.options).await?;
+            // Only the refused messages are left, which this round holds itself.
             if stats.ready + stats.in_flight.unwrap_or(0) <= refused.load(Ordering::Relaxed) {
                 break;
             }

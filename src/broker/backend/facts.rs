@@ -190,6 +190,7 @@ impl BrokerFacts {
             consumer_tag,
             accepted_risks,
         } = options.clone();
+        // The argument keeps only the options that this broker supports. Any broker accepts the default dead-letter queue.
         options.refuse_beyond(&SourceOptions {
             dead_letter_queue: chosen
                 .filter(|chosen| self.has_dead_letter_queues || *chosen == dead_letter_queue(queue)),

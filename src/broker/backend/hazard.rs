@@ -1,6 +1,7 @@
 //! The settings of RabbitMQ policies that delete messages, dead letters or retries, and the warning about them.
 //!
 //! The RabbitMQ driver finds them through the management API, and the overview shows the warning.
+//! A wait queue is a queue in which windlass keeps the retries and the delayed messages of another one.
 
 use std::fmt;
 use std::time::Duration;

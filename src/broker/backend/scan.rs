@@ -6,21 +6,27 @@ use std::ops::ControlFlow;
 use super::tools::{Part, StorageKey};
 use crate::message::Message;
 
-/// The limits for the number of messages in a page.
+/// The smallest page, unless the messages are large or the scan wants fewer.
 const FIRST_PAGE: usize = 10;
+/// The largest page. It also sets how fast `Visitor::typical_bytes` decays: by one part in this many for each message.
 const LARGEST_PAGE: usize = 500;
 
 type Visit<'a> = dyn FnMut(Message, StorageKey) -> ControlFlow<()> + Send + 'a;
 
-/// The purpose of a scan. It matters only on a broker such as NATS, which can add messages that were delivered and not acked
-/// to the ready ones. Other backends ignore it.
+/// Whether a scan of the ready messages also takes those that were delivered and not acked.
+///
+/// It matters only on a broker such as NATS, which does not report whether such a message is in flight, waits for a retry,
+/// or was left by a crashed consumer. A backend that knows the state of each message ignores it, and visits only the
+/// [wanted part](Visitor::part).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Reach {
-    /// Only the messages of the [wanted part](Visitor::part).
+    /// Visit only the wanted part. Add the unacked messages only if they seem to belong to it.
     Exact,
-    /// All that [`Broker::browse`](crate::Broker::browse) shows.
+    /// Visit the ready messages, and add all unacked ones that the broker can show. For
+    /// [`Broker::browse`](crate::Broker::browse) and the tools for dead letters.
     Browsed,
-    /// A search for ids, which must find a poison message although that is never ready again.
+    /// Visit the ready messages, and add the unacked ones, unless a scan of the delayed messages shows them. For a search
+    /// by id, which must find a poison message although that is never ready again.
     Named,
 }
 
@@ -32,9 +38,11 @@ pub struct Visitor<'a> {
     visit: &'a mut Visit<'a>,
     part: Part,
     reach: Reach,
+    /// The number of messages that the scan may still take. 0 once `visit` has asked to stop.
     left: usize,
     seen: usize,
-    /// The largest recent size of a message. It decays with each smaller one.
+    /// The largest recent size of a message, which keeps a page within `PAGE_BYTES`. It decays with each smaller message, so
+    /// that pages grow again. It is never 0, because `wanted` divides by it.
     typical_bytes: usize,
     has_given_up: Option<&'a mut bool>,
 }
@@ -90,6 +98,7 @@ impl<'a> Visitor<'a> {
         if self.left == 0 {
             return;
         }
+        // A message in flight must not be changed, whichever key the backend has passed.
         let key = match key {
             StorageKey::Number(_) | StorageKey::Text(_) | StorageKey::Fixed(_)
                 if self.part == Part::InFlight =>

@@ -99,19 +99,24 @@ impl Reservation {
         let may_refund = last_slot <= now && (self.extra > 0 || last_slot + self.interval <= self.refund.end);
         let refund = if may_refund { (self.refund.end - now).clamp(0, self.refund.length) } else { 0 };
         let next = last_slot + self.interval - refund;
+        // Each whole interval that has passed unused since `next` refills one call of the burst. A request without a burst
+        // neither reads nor changes the stored `spent`.
         let spent = if self.extra > 0 { schedule.spent } else { 0 };
         let refilled = ((now - next) / self.interval).min(spent).max(0);
         let spent = spent - refilled;
         let next = next + refilled * self.interval;
+        // While the burst refills, the slots keep their times, so that the interval that has begun is not lost.
         let first = if spent > 0 { next } else { now.max(next) };
 
         let wanted = if paused_until > now { 0 } else { self.calls };
         let at_once = at_most(wanted, i64::from(self.extra) - spent);
+        // The free slots are those from `first` up to the horizon.
         let spaced = at_most(wanted - at_once, (horizon + self.interval - first) / self.interval);
         if at_once + spaced > 0 {
             schedule.last_interval = self.interval;
         }
         if at_once + spaced > 0 || refund > 0 {
+            // Without a spaced slot, this is one interval before `first`, which therefore stays the next free one.
             schedule.last_slot = first + (i64::from(spaced) - 1) * self.interval;
             if self.extra > 0 {
                 schedule.spent = spent + i64::from(at_once);

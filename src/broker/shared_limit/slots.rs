@@ -4,6 +4,9 @@
 //! A slot permits one call at a certain time, and expires soon after it. Unused slots are refunded with the next request.
 //! [`Slots`] has those of one limit, and [`Permits`] combines all limits of a consumer. The owner sends each
 //! [`Reservation`] to the store, and passes the [`Reply`] to `add`.
+//!
+//! The *store* is the broker that keeps the limit. A *refusal* is no error, but a reply with fewer slots than were asked
+//! for. A *rival* is a process that uses the same limit at a higher rate, and so can take every slot.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -68,10 +71,19 @@ impl Slot {
 #[derive(Clone, Copy)]
 struct Expired {
     count: i64,
+    /// The start of the first one, on the store's clock.
     earliest: i64,
 }
 
 /// The slots of one consumer, or of the callers of `acquire`.
+///
+/// ```text
+/// add -> unused -- start ------> used -- undo_start --> unused
+///               -- take -------> a caller of `acquire`, which passes it to `mark_for_refund` if it misses it
+///               -- expiry or `refund_unused` --> expired -- request --> back to the store
+/// ```
+///
+/// A slot in `unused` is *held* until it expires, and *due* from its start until then.
 pub(super) struct Slots {
     limit: Arc<str>,
     spacing: Spacing,
@@ -257,6 +269,7 @@ impl Forecast {
         let paused_until = reply.local(reply.grant.paused_until);
         // A process with a higher rate moves the next slot again and again. Only a request for calls can report that.
         let has_rival = (1..reply.request.interval).contains(&reply.grant.last_interval);
+        // A quota counts as used up if this reply has granted nothing, and the next slot is more than `RECHECK` away.
         let opens_at = match reply.local(reply.grant.first).checked_sub(RECHECK) {
             Some(before_slot) if !self.is_open() && reply.calls() == 0 && !has_rival => {
                 before_slot.max(paused_until)
@@ -308,12 +321,14 @@ impl Refusal {
         let paused_until = reply.local(grant.paused_until);
         let ask_again_at = reply.local(next_slot).checked_sub(lead).unwrap_or(granted_at).max(paused_until);
 
-        // An earlier refusal says nothing if no call has waited since.
+        // The earlier refusal continues only if this process has got no slot since, and no pause explains that. It also says
+        // nothing if no call has waited since.
         let earlier = earlier.filter(|earlier| {
             reply.calls() == 0
                 && paused_until <= granted_at
                 && granted_at < after(earlier.ask_again_at, RECHECK)
         });
+        // If the next free slot has moved away, another process has taken it. That is a rival if its interval is shorter.
         let rival = earlier.as_ref().and_then(|earlier| {
             if next_slot <= earlier.next_slot {
                 return earlier.rival;
@@ -377,6 +392,8 @@ impl fmt::Display for LimitObstacle {
 /// A limit is asked only for calls that the earlier ones allow, so a call that waits for a daily quota takes nothing from
 /// the other users of a limit for each second. A slot that expires meanwhile, or is left at a shutdown, is handed back. So
 /// each limit holds by itself, also its pause, and a daily quota is not used up by waiting.
+///
+/// In the methods, `limit` is an index into `limits`, and `calls` is the number of calls that wait for slots.
 pub(crate) struct Permits {
     limits: Vec<Slots>,
     capacity: usize,
@@ -419,6 +436,7 @@ impl Permits {
     fn missing(&self, limit: usize, calls: usize, now: Instant) -> usize {
         let (earlier, rest) = self.limits.split_at(limit);
         let Some((slots, later)) = rest.split_first() else { return 0 };
+        // While a later limit has no slot and cannot be asked again, slots of this one would only expire.
         let waits_for_later =
             later.iter().any(|slots| slots.held(now) == 0 && slots.ask_again_at(now).is_some());
         if waits_for_later || slots.ask_again_at(now).is_some() {
@@ -452,6 +470,7 @@ impl Permits {
         self.limits[limit].add(reply);
     }
 
+    /// Uses one slot of each limit. Call it only if `allows_start` is true.
     pub(crate) fn start(&mut self, now: Instant) {
         self.limits.iter_mut().for_each(|slots| slots.start(now));
     }

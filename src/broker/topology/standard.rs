@@ -76,6 +76,7 @@ impl QueueSpec {
         if queue.arguments.get(OVERFLOW).and_then(HeaderValue::as_str) != Some(overflow.1) {
             return queue; // it is meant to drop its oldest messages
         }
+        // A queue with a dead-letter setting, a TTL or an expiry of its own gets no route to `<queue>.dlq`.
         let has_own_removal =
             queue.has_any(&[DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, "x-message-ttl", "x-expires"]);
         if !has_own_removal && can_have_dead_letter_queue(&queue.name) {

@@ -16,6 +16,7 @@ pub(super) fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, BoxEr
         return Err(bounded::too_large(max_bytes));
     }
     let mut context = DCtx::try_create().ok_or("failed to allocate memory to decompress zstd")?;
+    // Each try uses the smallest of those sizes above `too_small`, which starts as a guess from the compressed size.
     let mut too_small = body.len().saturating_mul(8).max(bounded::MIN_CAPACITY - 1);
     loop {
         let mut capacity = max_bytes;

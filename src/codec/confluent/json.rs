@@ -128,6 +128,7 @@ fn violations(error: &ValidationError<'_, '_>, outer: &[&str]) -> Vec<String> {
         (_, Some(keyword)) => format!("the value violates `{keyword}`"),
         (_, None) => "the schema allows no such value".to_owned(),
     };
+    // A property that the schema does not declare is a part of the payload, so the path shows it as `*`.
     let is_declared = |name: &str| {
         places
             .iter()

@@ -2,6 +2,7 @@
 //!
 //! After the schema id, a record has *message indexes*, which say which message type of the `.proto` file it contains. prost
 //! decodes the data, so the schema is parsed only as far as is needed to map those indexes to names ([`Outline`]).
+//! In this file, a "message" is such a type, and a *record* is the `Message` that a broker delivers.
 
 use std::sync::Arc;
 use std::{fmt, iter};

@@ -9,6 +9,7 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Site {
     /// A wait in a call for a message, or for a batch that begins with it. `call` and `wait` count from 1.
+    /// `message` is an index in the trace, and `call` says which of the handler calls for that message it is.
     Call { message: usize, call: usize, wait: usize },
     /// A point outside of all calls, counted from 1.
     Task(usize),

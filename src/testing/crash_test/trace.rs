@@ -48,7 +48,8 @@ pub(super) struct TracedMessage {
     pub(super) calls: usize,
     /// The number of messages that were published with this id, and have not been fetched yet.
     pub(super) unfetched: usize,
-    /// The number of times that the test has kept it from the first instance.
+    /// The number of times that the test has kept it from the first instance. `World::withhold` sets it above
+    /// `MAX_WITHHOLDS` when it gives up.
     pub(super) withheld: u32,
     pub(super) was_retried: bool,
     pub(super) was_acked: bool,

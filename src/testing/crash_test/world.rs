@@ -11,6 +11,10 @@
 //!
 //! A generation is one life of the service. It ends with a crash, a shutdown, or an error of the broker, and the
 //! scheduler then starts the next.
+//!
+//! An *instance* is one process of the service, with its own runtime. A *call* is one handler call, and a `u64` named `call`
+//! or `id` is its key in `State::calls`. A `number` is the index of a message in the trace, and a `token` identifies one
+//! delivery of the memory broker. A *site* names a wait, so that a plan can put a fault there.
 
 mod calls;
 mod connection;
@@ -236,12 +240,15 @@ impl World {
     /// The message stays in its queue with that delay, so it arrives anyway if the other one never comes.
     fn withhold(&self, state: &mut State, number: usize) -> Option<Duration> {
         let awaited = state.faults.iter().find_map(|fault| self.awaited_by(state, *fault, number))?;
+        // The call for the awaited message has not begun, and the service has deliveries that may include it.
         let is_about_to_start = !state.deliveries.is_empty()
             && state.trace.messages.get(awaited).is_none_or(|awaited| awaited.calls == 0);
         let traced = &mut state.trace.messages[number];
+        // `withheld` counts the delays. A value above `MAX_WITHHOLDS` marks a message that is no longer withheld.
         if traced.calls > 0 || traced.withheld > MAX_WITHHOLDS {
             return None;
         }
+        // Give up after the last delay, or after any delay if the awaited call is no longer about to start.
         if traced.withheld == MAX_WITHHOLDS || traced.withheld > 0 && !is_about_to_start {
             traced.withheld = MAX_WITHHOLDS + 1;
             let fault = format!("The broker delivers {} after the others.", state.trace.name(number));
@@ -249,6 +256,7 @@ impl World {
             return None;
         }
         let now = self.clock.now();
+        // Messages that are withheld at the same time share their deadline, so that they arrive together.
         if state.withheld_until <= now {
             state.withheld_until = after(now, FIRST_WITHHOLD * 2_u32.pow(traced.withheld));
         }
@@ -405,6 +413,8 @@ impl World {
             return None;
         }
         let delays = |fault: &Fault| matches!(*fault, Fault::Late(late) if late == number || self.baseline.follows(number, late));
+        // Each `Late` of the plan has a longer delay than those before it. The later messages of its key get at least the
+        // same delay, so that they do not overtake it.
         let rank = self.plan.faults.iter().rposition(delays)?;
         if state.take_fault(Fault::Late(number)) {
             let has_key = self.baseline.messages.get(number).is_some_and(|traced| traced.key.is_some());

@@ -1,4 +1,5 @@
 //! The form that edits a dead letter for its redrive. Submitting it plans a job, which the user then confirms.
+//! A job is an action of the dashboard: see `jobs.rs`.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;

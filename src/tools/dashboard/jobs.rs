@@ -3,6 +3,9 @@
 //! A POST to a `plan-…` route finds the messages, and stores a [`Job`] that has changed nothing yet. A POST to `run`
 //! confirms it, and starts a tokio task, which goes on if the browser leaves. Jobs exist only in memory, so a restart
 //! forgets them.
+//!
+//! A `Task` is the kind of a job, and has nothing to do with tokio's tasks. A *repair* is a `live::Plan`: a change of
+//! waiting messages or of a whole queue, and not of dead letters.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, VecDeque};
@@ -130,6 +133,7 @@ impl Jobs {
         let plan = self
             .run_exclusive(&job.status, job.stop.clone(), async move { letters.plan(action).await })
             .await?;
+        // The search has reported its own progress, but the run starts at 0.
         progress.send_replace(Summary::default());
         let (breakdown, caveats) = (plan.breakdown().clone(), plan.caveats());
         let job = Job { scope: plan.scope().clone(), ..job };
@@ -159,7 +163,8 @@ impl Jobs {
         self.add(job, Work::Live(Box::new(repair)))
     }
 
-    /// Returns a job that has found nothing yet, and the sender of its progress.
+    /// Returns a job that has found nothing yet, and the sender of its progress. Its stage is only a placeholder, which
+    /// `add` replaces with `Planned`.
     fn new_job(
         &self,
         task: Task,

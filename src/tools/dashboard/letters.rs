@@ -1,4 +1,8 @@
 //! The pages that read dead letters: those of a queue, and a single one. Each request scans the dead-letter queue again.
+//!
+//! A *job* is an action of the dashboard, such as a redrive (`jobs.rs`). While one runs on a queue, these pages do not read
+//! its dead letters. `kind` is the kind of a message, such as `order.created`, except in `Selection::kind`, which selects a
+//! group of dead letters with the same cause and error.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -39,6 +43,7 @@ struct QueuePage {
     frame: Frame,
     selection: Selection,
     cards: Cards,
+    /// The URL of the action that is running on this queue, if any.
     job: Option<String>,
     /// The queue that has the dead letters, unless it has the usual name.
     place: Option<String>,
@@ -60,6 +65,7 @@ struct Found {
     rows: Vec<Row>,
     /// The positions of the rows among the matches.
     range: String,
+    /// The URLs of the previous and the next page.
     previous: Option<String>,
     next: Option<String>,
 }
@@ -95,9 +101,10 @@ impl Row {
     }
 }
 
+/// Renders the page of a queue, with its counts and one page of its dead letters.
 pub(super) async fn queue(State(app): State<Arc<App>>, Query(mut selection): Query<Selection>) -> Page {
     selection.list = None;
-    // An id is looked up in all groups, also after a click on one.
+    // An id is looked up among all dead letters, so it clears the group of cause and error that a click has selected.
     selection.kind.take_if(|_| !selection.id.is_empty());
     let status = app.status(&selection).await?;
     let (job, outage) =
@@ -172,6 +179,7 @@ async fn find(app: &App, status: &QueueStatus, selection: &Selection) -> Result<
     })
 }
 
+/// Renders the page of one dead letter, or redirects to the action that is running on its queue.
 pub(super) async fn letter(State(app): State<Arc<App>>, Query(selection): Query<Selection>) -> Page {
     if let Some(job) = app.jobs.running_on(&app.status(&selection).await?) {
         return Ok(jobs::show(&job));
@@ -219,11 +227,13 @@ impl<T> Pager<T> {
     fn add(&mut self, message: &Message, row: impl FnOnce() -> T) {
         let (Selection { from, skip, oldest_first, .. }, cursor) = (&self.selection, cursor(message));
         self.seen += 1;
+        // This dead letter comes before the page, in the chosen order.
         if !from.is_empty() && if *oldest_first { cursor < *from } else { cursor > *from } {
             self.earlier += 1;
             return;
         }
         self.kept.insert((cursor, self.seen), row());
+        // Keep the skipped rows, one page, and one more row, at which the next page starts.
         if self.kept.len() as u64 > skip.saturating_add(ROWS + 1) {
             if *oldest_first {
                 self.kept.pop_last()
@@ -242,6 +252,7 @@ impl<T> Pager<T> {
         let url = |from, skip| Selection { from, skip, ..selection.clone() }.url("queue");
         let has_more = kept.len() as u64 > selection.skip.saturating_add(ROWS);
         let next = kept.pop_if(|_| has_more).map(|(cursor, _)| {
+            // Identical dead letters share a cursor, so the next page skips those that this one or an earlier one has shown.
             let shown_duplicates = kept.iter().filter(|(other, _)| *other == cursor).count();
             url(cursor, shown_duplicates as u64)
         });

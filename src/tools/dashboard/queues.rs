@@ -84,7 +84,7 @@ struct Row {
     oldest: String,
     chart: Chart,
     error: Option<String>,
-    /// The URL of the redrive or the purge that runs.
+    /// The URL of the action that is running on this queue, such as a redrive.
     job: Option<String>,
 }
 

@@ -1,6 +1,9 @@
 //! The query of a URL that selects a queue, and some of its dead letters or waiting messages.
 //!
 //! The names of the fields are the parameters of URLs that people bookmark and share, so they must not change.
+//!
+//! Two names are easy to misread. The field `group` is a consumer group, while the field `kind` and `in_group` select a
+//! `CauseGroup`: the dead letters with the same cause and error. The kind of a message is in `message_kind`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +64,7 @@ pub(super) struct Selection {
     /// `None` for dead letters.
     pub(super) list: Option<List>,
     pub(super) cause: String,
-    /// The kind of the message. Released URLs use the name `kind` for a group.
+    /// The kind of the message. Released URLs use the name `kind` for a `CauseGroup`.
     pub(super) message_kind: String,
     pub(super) key: String,
     pub(super) error: String,
@@ -72,7 +75,7 @@ pub(super) struct Selection {
     /// Ages of dead letters, such as `12h`.
     pub(super) older_than: String,
     pub(super) newer_than: String,
-    /// The key of one group of a breakdown.
+    /// The key of one `CauseGroup`.
     pub(super) kind: Option<u64>,
     /// The cause and the error of that group, for people.
     pub(super) label: String,
@@ -254,6 +257,7 @@ impl Selection {
         if self.letter.is_some() { 1 } else { usize::MAX }
     }
 
+    /// Returns the selected dead letters, to read or to change them.
     pub(super) fn letters(&self, overview: &Overview) -> DeadLetters {
         let letters = overview.dead_letters(&self.name, self.group()).exactly(self.kind, self.conditions());
         let letters =
@@ -269,6 +273,7 @@ impl Selection {
         }
     }
 
+    /// Returns the selected messages of the queue itself. Without a list, those are the ready and the delayed ones.
     pub(super) fn waiting(&self, overview: &Overview) -> WaitingMessages {
         let mut messages =
             WaitingMessages::new(&overview.broker, &self.name).options(overview.options_for(self.group()));
@@ -301,6 +306,7 @@ impl Selection {
     fn url_without(&self, page: &str, parameter: &str) -> String {
         let (filters, skip) = (self.filter_fields(), self.skip.to_string());
         let flag = |is_set| if is_set { "true" } else { "" };
+        // `label` belongs to `kind`, and `place` to `letter`, so each is removed with that parameter.
         let has_group = self.kind.is_some() && parameter != "kind";
         let position = self.place.filter(|_| parameter != "letter").map(|place| place.to_string());
         let place: [(&str, &str); 5] = [

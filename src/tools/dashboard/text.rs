@@ -142,6 +142,7 @@ impl Body {
             return Self { kind: "binary", text: hex_dump(shown), is_cut: shown.len() < bytes.len() };
         };
         let start = cut(text, max_text * MAX_CHARACTER);
+        // JSON that was cut ends too early, so it counts if it is valid up to the cut.
         let is_json = match serde_json::from_str::<IgnoredAny>(start) {
             Ok(_) => true,
             Err(error) => {
@@ -173,6 +174,7 @@ fn indent(json: &str) -> String {
         } else {
             let (follows_opening, closes) = (matches!(last, '{' | '['), matches!(character, '}' | ']'));
             depth = (depth + usize::from(follows_opening)).saturating_sub(usize::from(closes));
+            // A line ends after a comma, after an opening bracket and before a closing one, except in `{}` and `[]`.
             if last == ',' || follows_opening != closes {
                 text.push('\n');
                 text.extend(std::iter::repeat_n("  ", depth.min(MAX_DEPTH)));

@@ -134,6 +134,7 @@ impl DeadLetters {
         if let Some(in_flight) = survey.stats.in_flight {
             return Ok(Depth::new(ready + in_flight, survey.estimates.ready));
         }
+        // The connection cannot count the dead letters in flight, as on RabbitMQ. Only the report can add them.
         let has_other_consumer = survey.presence == Presence::Present;
         let stats = report.and_then(|report| report.stats);
         let held = stats.and_then(|stats| stats.in_flight).unwrap_or(0);
@@ -151,6 +152,7 @@ impl DeadLetters {
     }
 
     /// Completes the summary of a command that has seen all that it could get, and has left `remaining` in the queue.
+    /// `start` is the count from its start. The command has ended early if it cannot have seen all of those dead letters.
     pub(super) async fn conclude(
         &self,
         location: &Location,
@@ -158,6 +160,8 @@ impl DeadLetters {
         mut summary: Summary,
         remaining: u64,
     ) -> Result<Summary> {
+        // The first count may have missed dead letters that the other consumer held. So the command is complete only if
+        // that consumer has gone, and has returned none.
         if start.has_other_consumer {
             let now = self.count_with(location, None).await?;
             if now.has_other_consumer || now.known > remaining {

@@ -14,6 +14,15 @@
 //! are the dead letters that arrive after the start, because a redriven message can fail again at once. Two kinds of
 //! queue need more than the count: see [`LaggingCount`] and [`Overtaking`].
 //!
+//! So a pass has up to three phases:
+//!
+//! 1. Within the count, `unseen` is above 0. Each dead letter lowers it, except a newcomer or the copy of a moved one.
+//! 2. Beyond the count, `unseen` is 0, but earlier dead letters may still come. This lasts while `lagging` is set, or while
+//!    `overtaking` has uncertain dead letters and `has_checked_beyond_count` is false.
+//! 3. Then the pass is complete.
+//!
+//! In the first two, `is_stuck` ends the pass early, because `receive` then returns `None`.
+//!
 //! # Priorities
 //!
 //! If the queue is sorted by priority, a copy only goes to the end of its own priority. That leaves a queue without mixed
@@ -141,6 +150,7 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Returns true once no dead letter from before the start is to be expected.
     pub(super) fn is_complete(&self) -> bool {
         let has_uncertain =
             self.overtaking.as_ref().is_some_and(Overtaking::has_uncertain) && !self.has_checked_beyond_count;
@@ -150,6 +160,7 @@ impl<'a> Pass<'a> {
     /// Returns true for a dead letter that has arrived since the start.
     pub(super) fn is_newcomer(&self, message: &Message) -> bool {
         let overtaking = self.overtaking.as_ref();
+        // Within the count, only a priority can bring a newcomer ahead. Beyond it, the pass's own copies arrive, too.
         if self.unseen > 0 {
             return !self.replaces_duplicate(message)
                 && overtaking.is_some_and(|overtaking| overtaking.has_overtaken(message, self.clock.wall()));
@@ -198,6 +209,7 @@ impl<'a> Pass<'a> {
         let message = &delivery.message;
         let has_priorities = self.overtaking.as_ref().is_some_and(Overtaking::has_priorities);
         let has_enough_plain = message.priority().is_none() && self.pinned.len() >= MAX_PLAIN_NEWCOMERS;
+        // A demoted copy is behind all priorities, so no earlier dead letter can follow it.
         self.has_checked_beyond_count |= self.is_demoted(message);
         // The pass's own copies are limited in number, so they count as progress.
         if has_priorities && (self.is_redriven(message) || self.moved.contains_key(&fingerprint(message))) {
@@ -209,6 +221,7 @@ impl<'a> Pass<'a> {
         if has_waited {
             self.lagging = None;
         }
+        // Without a sign of priorities, giving up completes the pass. With one, some may be hidden, so the pass is stuck.
         let gives_up = has_waited || self.is_pinning_full();
         self.has_checked_beyond_count |= !has_priorities && (gives_up || has_enough_plain);
         self.is_stuck = has_priorities && gives_up || self.pinned.len() >= MAX_PINNED;
@@ -330,6 +343,7 @@ impl<'a> Pass<'a> {
     /// it.
     pub(super) fn take_overdue(&mut self) -> Option<Delivery> {
         let is_late = after(self.held.front()?.since, self.max_held_time()) <= self.clock.now();
+        // Once some have moved, the rest must follow at the end, or the requeue would put them ahead of those older ones.
         let follows_older = self.is_complete() && !self.moved.is_empty();
         if !is_late && !follows_older && self.held.len() <= MAX_HELD && self.held_bytes <= MAX_HELD_BYTES {
             return None;

@@ -92,6 +92,7 @@ impl DeadLetters {
             };
             let summary = letters.scan_for(Some(action), note).await?;
             edited?;
+            // The fingerprints already select the newest ones. With `is_newest_first`, the run would make another plan.
             (letters.filter.conditions.fingerprints, letters.is_newest_first) =
                 (Some(Arc::new(found)), false);
             let letters = letters.limit(summary.done.try_into().unwrap_or(usize::MAX));

@@ -61,11 +61,13 @@ impl Mover<'_> {
 }
 
 impl DeadLetters {
-    /// Passes through at least `known` dead letters, even if the broker counts fewer.
+    /// Redrives or deletes the selected dead letters. Passes through at least `known` of them, which a plan has seen, even
+    /// if the broker counts fewer.
     #[inline(never)]
     pub(super) fn run(&self, action: Action, known: u64) -> Precompiled<'_, Result<Summary>> {
         Box::pin(async move {
             self.check_choice(action)?;
+            // Only a scan of the whole queue shows which dead letters are the newest, so make a plan, and run that.
             if self.is_newest_first && self.limit < usize::MAX {
                 let mut plan = self.for_search().plan(action).await?;
                 plan.letters.on_progress = Arc::clone(&self.on_progress);
@@ -114,6 +116,8 @@ impl DeadLetters {
         let mut pass = Pass::new(mover.source, clock, depth, self.broker.live_facts(), planned);
         let mut pacer = Pacer::new(self.rate, clock.now());
         let (mut summary, mut selected, mut result) = (depth.summary(), 0, Ok(()));
+        // The actions in progress and the size of their messages, including the moves to the end of the queue. Those count
+        // neither for `selected` nor for `summary.done`, so the difference of these two is the selected ones in progress.
         let (mut acting, mut bytes) = (FuturesUnordered::new(), 0);
         let start = |action, delivery: Delivery, bytes: &mut usize| {
             let size = delivery.message.size();
@@ -127,7 +131,8 @@ impl DeadLetters {
             summary.left_behind += u64::from(selector.leaves_behind(message, verdict));
             verdict
         };
-        // The first copy goes alone, because those that wait for a connection can lose their order.
+        // `allowed` limits that difference. The first copy goes alone, because those that wait for a connection can lose
+        // their order.
         let mut allowed = if action == Action::Redrive { 1 } else { MAX_CONCURRENT };
         // So does one that takes another route than the last, because only copies on the same route keep their order. It
         // waits here until the earlier ones are done.
@@ -141,6 +146,7 @@ impl DeadLetters {
             while let Some(delivery) = pass.take_overdue() {
                 acting.push(start(Action::MoveToEnd, delivery, &mut bytes));
             }
+            // Once this is false, the loop only completes the actions that have started, and ends in the `else` branch.
             let goes_on =
                 result.is_ok() && !summary.ended_early && !pass.is_complete() && selected < self.limit;
             let has_room = selected as u64 - summary.done < allowed as u64
@@ -250,6 +256,7 @@ impl DeadLetters {
                 () = self.stop.clone() => break,
                 () = pacer.ready(clock) => pacer.count(clock.now()),
             }
+            // A redrive has one copy for each key, and batches of one key. A purge has no copies.
             let changed = match copies.next() {
                 Some(message) => self.redrive_held(message, &batch[0], location).await.map(u64::from),
                 None => {

@@ -156,6 +156,7 @@ impl DeadLetters {
         let selector = self.selector(location, action);
         let mut summary = depth.summary();
         let mut new_in_a_row = 0;
+        // True once the limit is reached or `visit` has stopped. Unlike the other early ends, that leaves nothing undone.
         let mut is_satisfied = self.limit == 0;
         let mut bytes = 0_usize;
         let mut has_given_up = false;
@@ -171,6 +172,8 @@ impl DeadLetters {
                 if depth.lags && (1..NEW_IN_A_ROW).contains(&new_in_a_row) {
                     return ControlFlow::Continue(());
                 }
+                // A new dead letter shows that the old ones have all been seen. If the scan ends at an old one instead, it
+                // is incomplete, and the total includes that one.
                 if is_new || summary.seen() >= total.saturating_mul(2).saturating_add(UNCOUNTED) {
                     summary.ended_early = !is_new;
                     summary.total += u64::from(!is_new);

@@ -352,6 +352,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             let Some(next) = self.ahead.get(index).filter(|next| next.bytes <= self.max_bytes) else { break };
             text.push(b'\n');
             text.extend_from_slice(next.text());
+            // A syntax error shows that `first` is only a bad line, and an incomplete value needs the second line to decide.
+            // In all other cases, and for an indented line after bare brackets, the value spans lines.
             match parse(&text) {
                 _ if only_opens && next.is_indented() => {}
                 Err(error) if !error.is_eof() => break,

@@ -282,6 +282,7 @@ impl WaitingMessages {
             self.refuse(operation, self.broker.live_facts().no_changes)?;
             let mut found = Found::default();
             self.find(&mut found).await?;
+            // A search by id also finds the unacked messages on NATS, so a deletion by id needs no warning about them.
             let unacked = if change == Change::Delete && self.conditions.ids.is_some() {
                 None
             } else {
@@ -291,7 +292,8 @@ impl WaitingMessages {
         })
     }
 
-    /// Plans to end the delays in wait queues, which can only be read from their heads.
+    /// Plans to end the delays in wait queues, which can only be read from their heads. Returns `None` if the broker has
+    /// none, or if a filter is set.
     async fn plan_wait_queues(&self, operation: &'static str) -> Result<Option<Plan>> {
         const UNLISTED: &str = "the user may not see the wait queues, in which RabbitMQ keeps delayed messages; \
             grant it the read permission on `<queue>.wait.*`";

@@ -77,6 +77,7 @@ impl Reading {
     /// Returns the highest number of retries that this reading can have counted without their settlements, as before a
     /// commit on Kafka. A later reading mistakes those settlements for acks.
     fn most_half_counted(&self, later: &Self) -> u64 {
+        // The brokers that count dead letters also count a retry together with its settlement.
         let has_one_record = self.totals.dead_lettered.is_some();
         if has_one_record { 0 } else { (self.unfinished - self.delayed).min(self.delayed.max(later.delayed)) }
     }
@@ -85,6 +86,7 @@ impl Reading {
     fn sums_until(&self, next: &Totals, now: Instant) -> Option<Sums> {
         let mut sums = self.sums;
         let ended = next.settled.checked_sub(self.totals.settled)?;
+        // If no consumer has moved, the messages that have left were trimmed or deleted.
         let mut is_removal = next.position.is_some() && next.position == self.totals.position;
         sums.dead_lettered +=
             next.dead_lettered.unwrap_or(0).checked_sub(self.totals.dead_lettered.unwrap_or(0))?;
@@ -101,6 +103,8 @@ impl Reading {
                 let has_no_ack = next.quiet_for > Some(elapsed + SHORTEST);
                 let has_failed = age.is_some_and(|age| age < elapsed);
                 sums.retried += u64::from(has_failed);
+                // With `Last`, `settled` has no retries. So without an ack, the messages were dead-lettered if one has
+                // failed, and otherwise removed.
                 sums.dead_lettered += if has_no_ack && has_failed { ended } else { 0 };
                 is_removal = has_no_ack && !has_failed;
             }
@@ -130,6 +134,7 @@ impl Traffic {
         let settled = last.sums.settled - first.sums.settled;
         let counted = last.sums.retried - first.sums.retried;
         let (dead_before, dead_now) = first.dead_letters.zip(last.dead_letters).unwrap_or_default();
+        // `left` is the number of messages that have left the queue, with an ack or as dead letters.
         let (mut left, mut retried) = match last.totals.retries {
             Retries::Counted(_) => {
                 // On Kafka, a redrive arrives like a retry.
@@ -143,6 +148,7 @@ impl Traffic {
         if let Some((before, now)) = first.totals.published.zip(last.totals.published) {
             left = left.min((first.unfinished + now.saturating_sub(before)).saturating_sub(last.unfinished));
         }
+        // Without a counter, each settlement that has removed no message was a retry. So were all, if nothing was acked.
         if last.totals.retries == Retries::Uncounted {
             if last.totals.quiet_for > Some(last.at - first.at + SHORTEST) {
                 left = 0;
@@ -194,6 +200,7 @@ impl Meter {
         let sums = last.and_then(|last| last.sums_until(&totals, now));
         let has_moved = last.is_some_and(|last| {
             // A counter of retries can also grow with redrives and delays.
+            // So only with `Retries::Last` is a retry a sure sign of a consumer.
             let is_sign = matches!(totals.retries, Retries::Last(_));
             last.totals.position != totals.position
                 || sums.is_none_or(|sums| {

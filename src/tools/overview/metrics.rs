@@ -178,6 +178,7 @@ impl QueueMetrics {
                 samples.iter().for_each(|sample| sample.set(sample.value));
                 let known: std::collections::HashSet<_> =
                     samples.iter().map(|sample| (sample.gauge, &sample.labels)).collect();
+                // Keep only the samples that have disappeared. The assignment drops them, which sets them to NaN.
                 recorded.0.retain(|sample| !known.contains(&(sample.gauge, &sample.labels)));
                 recorded = Recorded(samples);
                 self.0.clock.sleep(Duration::from_secs(15)).await;

@@ -34,6 +34,7 @@ pub(crate) struct Freshness {
     pub(crate) timeout: Duration,
 }
 
+/// The counts of one overview, which all its callers share. Only `read` starts a count.
 pub(crate) struct Monitor {
     pub(super) overview: Overview,
     pub(crate) clock: Arc<dyn Clock>,
@@ -107,7 +108,8 @@ async fn ping(broker: &Broker, snapshot: &watch::Sender<Snapshot>) {
 }
 
 impl Snapshot {
-    /// Returns true if the caller must count now.
+    /// Returns true if the caller must count now, and then call `end`. A count is due if none runs, and the last one is
+    /// older than both its pause and `wanted`, the age that the caller accepts.
     fn begin(&mut self, now: Instant, wanted: Duration) -> bool {
         let is_due = self.started_at.is_none()
             && self.ended.is_none_or(|(end, pause)| after(end, pause.max(wanted)) <= now);
@@ -146,6 +148,7 @@ impl Snapshot {
         // A pause of four times the count keeps the broker busy for at most a fifth of the time.
         let pause = match &self.failure {
             Some(error) if error.kind() != ErrorKind::Timeout => PAUSE,
+            // The `min` is the smoothing: the time counts as at most twice the last one, plus `PAUSE`.
             _ => took.min(self.took * 2 + PAUSE) * 4,
         };
         self.ended = Some((now, pause.max(PAUSE)));

@@ -35,6 +35,7 @@ pub(super) struct Signs {
     pub(super) shares_dead_letters: bool,
     /// True if nothing can be published with a delay, so that delayed messages are a sign of failures.
     pub(super) delays_are_retries: bool,
+    /// The setting `Overview::stuck_after`.
     pub(super) stuck_after: Duration,
 }
 
@@ -223,12 +224,14 @@ impl Tracker {
             return None;
         }
         // The backlog of a busy key is old, too. So without a retry at its head, only repeated counts show that it is blocked.
+        // Nothing runs or moves, and a message is delayed, so the key is taken to wait for that one.
         let is_idle =
             counts.in_flight.value() == Some(0) && counts.delayed.value() > Some(0) && !self.has_moved;
         let held = signs.key_wait.filter(|wait| *wait >= WINDOW && (is_idle || self.key_held.0 >= WINDOW));
         self.retry_wait(sample).or(held)
     }
 
+    /// Returns the wait of a message behind a retry, if that is at least `WINDOW`, and its key is not moving.
     fn retry_wait(&self, Sample { signs, .. }: &Sample) -> Option<Duration> {
         signs.retry_wait.filter(|wait| *wait >= WINDOW && !self.is_new_retry)
     }
@@ -246,7 +249,8 @@ impl Tracker {
             }
             return self.growth.is_steady().then_some(Verdict::Growing);
         };
-        // The broker can know about the time before the first count.
+        // The broker can know about the time before the first count. That applies only if the queue has been quiet at every
+        // count, and for no longer than its oldest message has existed.
         let earlier = totals.quiet_for.filter(|_| self.quiet.0 == self.watched && self.watched >= SHORTEST);
         let quiet = self.quiet.0.max(earlier.min(counts.oldest_unfinished).unwrap_or_default());
         let recorded = signs.recent.filter(|_| counts.backlog() > 0 && !self.has_moved);

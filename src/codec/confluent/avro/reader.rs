@@ -2,6 +2,9 @@
 //!
 //! A body is read once. The method that a type calls, such as `deserialize_str` or `deserialize_i64`, chooses the form of a
 //! logical value. For `deserialize_any`, each logical type has one default form.
+//!
+//! A *logical* value is a date, a time, a decimal or a UUID that Avro stores as a plain type (`logical.rs`). A *branch* is
+//! one type of a union, a *symbol* one value of an Avro enum, and a *variant* one case of a Rust enum.
 
 use std::marker::PhantomData;
 use std::slice;
@@ -304,12 +307,15 @@ impl<'a> Reader<'_, 'a> {
     fn is_branch(&self, variants: Variants) -> bool {
         let Some(variant) = self.of.variant(variants) else { return false };
         let branches = self.branches.iter().map(|branch| &self.input.types[*branch]);
+        // The branch `null` is an alternative only if the Rust enum has a variant for it, and no `Option` takes it.
         let counts = |of: &&Type| {
             !matches!(of.kind, Kind::Null) || !self.is_optional && of.variant(variants).is_some()
         };
         let has_alternatives = branches.filter(counts).nth(1).is_some();
         let Kind::Enum(symbols) = &self.of.kind else { return has_alternatives };
         let is_symbol = |variant: &str| symbols.iter().any(|symbol| symbol == variant);
+        // A variant with the name of this Avro enum stands for the branch, unless it is also one of the symbols. Without
+        // alternatives, no other variant may be a symbol either.
         !is_symbol(variant) && (has_alternatives || !variants.iter().any(|variant| is_symbol(variant)))
     }
 

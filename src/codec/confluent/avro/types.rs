@@ -297,6 +297,7 @@ fn connect_type(kind: &Kind, json: &Value) -> Option<Logical> {
     without_parameters(name, kind)
 }
 
+/// Marks the bytes of a logical type that encodes numbers and has no conversion here, so that they are not read as text.
 fn opaque(kind: &Kind, json: &Value) -> Option<Logical> {
     let name = match json["logicalType"].as_str().or(json["connect.name"].as_str())? {
         "decimal" | "big-decimal" | "org.apache.kafka.connect.data.Decimal" => {

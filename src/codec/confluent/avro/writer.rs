@@ -216,9 +216,12 @@ impl Writer<'_> {
         let branches: Vec<_> = branches.iter().map(|branch| &self.types[*branch]).collect();
         let mut candidates = candidates(&branches, value);
         if self.is_default {
+            // Leaves out the `KeyName` candidates, which write an entry of the value and not the value itself.
             candidates.retain(|candidate| std::ptr::eq(candidate.value, value));
             candidates.sort_by_key(|candidate| candidate.index);
         }
+        // `chosen` is the first branch that fits, and its bytes stay in `out`. The others of its rank are written only to
+        // find an ambiguity, and are cut off again. `closest` is the error that lies deepest in the value.
         let (mut chosen, mut closest) = (None::<&Candidate<'_>>, None::<Mismatch>);
         for candidate in &candidates {
             if chosen.is_some_and(|chosen| self.is_default || chosen.rank != candidate.rank) {
@@ -291,6 +294,7 @@ fn write_sized(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend(bytes);
 }
 
+/// Writes an array or a map as one block: the count, the items, and the count 0 that ends all blocks.
 fn write_block<T>(items: Vec<T>, out: &mut Vec<u8>, write: impl Fn(T, &mut Vec<u8>) -> Result) -> Result {
     if !items.is_empty() {
         varint::write_size(items.len(), out);

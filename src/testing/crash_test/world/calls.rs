@@ -90,6 +90,9 @@ impl<F: Future + Unpin> Gated<F> {
     }
 
     /// Returns `Ready` if the future has a reason to run, and no gate stops it.
+    ///
+    /// The reason for the wake-up decides. If a gate inside the future has opened, such as that of a `point`, the future
+    /// runs at once, because that wait has had its gate. If any other wait has ended, a new gate closes first.
     fn poll_turn(&mut self, context: &Context<'_>) -> Poll<()> {
         if self.waiter.is_none() && !self.wake_reason.has_gate_opened.load(Ordering::SeqCst) {
             if !self.wake_reason.has_wait_ended.load(Ordering::SeqCst) {

@@ -119,6 +119,7 @@ impl Connection {
     }
 
     /// Returns the action that the broker carries out in place of the requested one, and the fault that has changed it.
+    /// Only an ack is changed. It becomes a retry, which is how the memory broker delivers the message again.
     fn inject_fault(&self, token: u64, action: &Action) -> (Action, Option<String>) {
         let mut state = self.world.lock();
         let (Action::Remove, Some(delivery)) = (action, state.deliveries.get(&token)) else {

@@ -3,6 +3,9 @@
 //! A future closes a gate by creating a [`GateWaiter`]. When all tasks wait, the scheduler calls [`open`] for one gate.
 //! That injects the fault which the plan has for its site, or else wakes the future. After a crash, no gate of the old
 //! instances opens.
+//!
+//! A *site* names a wait in the same way in each run. A *hold* keeps all gates of a call closed until another delivery has
+//! caught up. `world.rs` has the state and the other terms.
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 //!
 //! There are two clocks. That of the broker is controlled, and jumps over delays. The real one bounds the waits for I/O
 //! and the whole run.
+//!
+//! A *gate* stops a future of the service until it is opened (`gates.rs`). A *hold* keeps the gates of a call closed until
+//! another delivery has caught up. A *waiting* call is neither at a gate nor asleep on the broker's clock, so it is taken
+//! to wait for I/O or a lock.
 
 use std::any::Any;
 use std::fmt::Write as _;
@@ -94,6 +98,7 @@ impl Scheduler {
             }
             let next = self.next_step();
             let restart = self.world.lock().restart.due;
+            // The clock must not jump over a planned restart, and the run must not end before it.
             if let (Step::Jump | Step::Finish, Some(restart)) = (&next, restart) {
                 self.world.clock.step(restart);
                 continue;
@@ -163,6 +168,8 @@ impl Scheduler {
         Ok(())
     }
 
+    /// Chooses the first step that applies: wait for pending replies, open a gate, resolve the holds, wait for I/O, move the
+    /// clock, or finish.
     fn next_step(&mut self) -> Step {
         let (mut state, now) = (self.world.lock(), SystemClock.now());
         // Replies come first, so that the choice among the gates does not depend on their speed.
