@@ -37,10 +37,7 @@ pub(super) enum Access {
     /// The source owns the queue of a claim or of a subscription.
     Claimed,
     /// The source owns an exclusive queue from a topology.
-    Declared {
-        spec: QueueSpec,
-        connection: u64,
-    },
+    Declared { spec: QueueSpec, connection: u64 },
 }
 
 /// Fetches and settles the messages of one queue for one source.
