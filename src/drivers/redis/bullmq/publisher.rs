@@ -196,13 +196,15 @@ pub(super) fn write_once(command: &mut Cmd, message: &Message, once: &Once) -> R
 
 /// Returns the options of the new job.
 ///
-/// A copy without a delay keeps its inherited options. Any other message gets its `JobOptions`, or the defaults. So a copy
-/// with a delay, as from `windlass publish --delay`, loses the `attempts`, `backoff` and other options of its original.
+/// A copy keeps its inherited options. Any other message gets its `JobOptions`, or the defaults.
 fn options(message: &Message, delay: Duration) -> Result<Value> {
-    if let Some(mut options) = (message.is_copy() && delay.is_zero()).then(|| inherited(message)).flatten() {
+    if let Some(mut options) = message.is_copy().then(|| inherited(message)).flatten() {
         // A job can have only one priority, and a copy must not be refused. So that of the message wins.
         if is_urgent(message) {
             options.remove("priority");
+        }
+        if !delay.is_zero() {
+            options.insert("delay".into(), milliseconds(delay.min(LONGEST_WAIT)).into());
         }
         return Ok(options.into());
     }

@@ -1,10 +1,13 @@
 //! Copies, with BullMQ for Node on both ends.
 
+use std::time::Duration;
+
 use futures::future::try_join_all;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use windlass::Broker;
 use windlass::dead_letters::DeadLetters;
+use windlass::json_lines::{self, Import};
 use windlass::source::Nack;
 
 use crate::Shop;
@@ -77,4 +80,17 @@ async fn jobs_that_fail_within_a_millisecond_keep_their_order() {
     let list =
         "return (await (await open('burst')).getJobs(['waiting'], 0, -1, true)).map((job) => job.data);";
     assert_eq!(shop.node.run(list).await, Value::from_iter(1..=12));
+}
+
+#[tokio::test]
+async fn an_import_with_a_delay_keeps_the_options_of_its_jobs() {
+    let mut shop = Shop::open(6).await;
+    shop.node.run("await (await open('later')).add('plain', 1, { attempts: 5, removeOnComplete: 7 });").await;
+    let line = json_lines::write(&shop.broker.browse("later", 1).await.unwrap()[0]);
+    Import::new(&shop.broker, "later").delay(Duration::from_hours(1)).run(line.as_bytes()).await.unwrap();
+    let list = "return (await (await open('later')).getJobs(['delayed'])).map((job) => job.opts);";
+    assert_eq!(
+        shop.node.run(list).await,
+        json!([{ "attempts": 5, "removeOnComplete": 7, "delay": 3_600_000 }])
+    );
 }
