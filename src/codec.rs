@@ -258,6 +258,10 @@ impl<T, C: Codec<T>> Codec<T> for ContentType<C> {
         check_content_type(message, &self.content_type)?;
         self.codec.decode_async(message).await
     }
+
+    fn queue_kind(&self) -> Option<&'static str> {
+        self.codec.queue_kind()
+    }
 }
 
 fn check_content_type(message: &Message, expected: &str) -> Result<(), BoxError> {

@@ -142,8 +142,8 @@ pub(super) fn with_plain_body(message: &Message, plain: Vec<u8>) -> Message {
 pub(crate) fn without_labels(message: Message) -> Message {
     let names_compression = |label: &str| Format::all_in(label).next().is_some();
     let mut headers = message.headers().clone();
-    for name in HEADERS {
-        if headers.get(name).and_then(|label| label.as_str()).is_some_and(names_compression) {
+    for (name, label) in message.headers().iter() {
+        if is_encoding_header(name) && label.as_str().is_some_and(names_compression) {
             headers.remove(name);
         }
     }
@@ -197,8 +197,10 @@ fn decompress(label: &str, body: &[u8], max_bytes: usize) -> Option<Result<Vec<u
 
 /// Returns the value of a header such as `Content-Encoding`.
 pub(crate) fn encoding_header(message: &Message) -> Option<&str> {
-    let mut headers = message.headers().iter();
-    let (_, value) =
-        headers.find(|(name, _)| HEADERS.iter().any(|known| name.eq_ignore_ascii_case(known)))?;
+    let (_, value) = message.headers().iter().find(|(name, _)| is_encoding_header(name))?;
     value.as_str()
+}
+
+fn is_encoding_header(name: &str) -> bool {
+    HEADERS.iter().any(|known| name.eq_ignore_ascii_case(known))
 }

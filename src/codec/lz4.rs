@@ -102,7 +102,8 @@ impl<T, C: Codec<T>> Codec<T> for Lz4<C> {
             .into());
         }
         check_size(message.body().len(), self.max_bytes)?;
-        if !self.always && message.body().len() <= self.compress_above {
+        // A tombstone with a body would no longer be one.
+        if message.is_tombstone() || !self.always && message.body().len() <= self.compress_above {
             return Ok(message);
         }
         let compressed = compress_prepend_size(message.body());

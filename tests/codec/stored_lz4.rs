@@ -98,3 +98,11 @@ proptest! {
         prop_assert!(decode(LZ4.max_bytes(65_538), "lz4", &frame).unwrap_or_default().len() <= 65_538);
     }
 }
+
+#[test]
+fn a_tombstone_is_never_compressed() {
+    let codec = Lz4::new(windlass::codec::Optional::new(windlass::codec::Text)).always();
+    let tombstone = codec.encode(&None::<String>).unwrap();
+    assert_eq!((tombstone.body().len(), tombstone.content_encoding()), (0, None));
+    assert_eq!(codec.decode(&tombstone).unwrap(), None::<String>);
+}

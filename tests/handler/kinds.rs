@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::TryStreamExt;
 use serde_json::json;
-use windlass::codec::{Decompress, Lz4, Optional};
+use windlass::codec::{ContentType, Decompress, Lz4, Optional};
 use windlass::handler::WithState;
 use windlass::message::{HeaderValue, Route};
 use windlass::{BatchConsumer, BatchContext, ErrorKind, Message, Queue, QueueConsumer, Router};
@@ -182,7 +182,7 @@ async fn a_batch_of_a_typed_queue_has_no_other_kind() {
 #[tokio::test]
 async fn a_stream_of_a_typed_queue_has_no_other_kind_also_behind_other_codecs() {
     let shop = mixed_kinds().await;
-    let codec = Optional::new(Decompress::new(Lz4::new(CANCELLED)));
+    let codec = Optional::new(Decompress::new(Lz4::new(ContentType::new("application/json", CANCELLED))));
     let mut orders = shop.queue.source().payloads_with_codec(codec);
     for expected in [2, 3] {
         let (order, delivery) = orders.try_next().await.unwrap().unwrap();

@@ -161,6 +161,23 @@ async fn an_edit_of_compressed_json_must_be_json_and_loses_the_label() {
     assert_eq!(orders.messages()[0].content_encoding(), None);
 }
 
+#[cfg(feature = "lz4")]
+#[tokio::test]
+async fn an_edited_body_loses_a_compression_header_in_any_case() {
+    for name in ["content-encoding", "Content-Encoding"] {
+        let (broker, orders, _) = shop();
+        let message = Message::new(lz4_flex::block::compress_prepend_size(b"[1]")).with_header(name, "lz4");
+        settle(&orders, message, Nack::dead_letter("terminal")).await;
+        DeadLetters::new(&broker, "orders")
+            .all()
+            .edit(Edit::default().with_body("[2]"))
+            .redrive()
+            .await
+            .unwrap();
+        assert_eq!(orders.messages()[0].payload::<Vec<u8>>().unwrap(), [2], "{name}");
+    }
+}
+
 #[tokio::test]
 async fn a_limit_can_select_the_newest_dead_letters() {
     let (broker, orders, clock) = shop();
