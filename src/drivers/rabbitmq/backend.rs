@@ -1,5 +1,12 @@
 //! Implements [`Backend`] and [`Tools`] over AMQP 0-9-1. Each method validates its names, and passes the call to the
-//! [`Client`], or creates a [`RabbitDriver`].
+//! [`Client`], or creates a [`RabbitDriver`]. Names must be checked first: one that is too long can end the connection.
+//!
+//! - The *restorer* (`restore.rs`) has a *record* of what the program has declared, its *topology*, and declares that
+//!   again after a lost connection. Its `prepare_` methods wait until one queue or exchange is back.
+//! - `inspect` finds the *profile* of a queue: its type, and its arguments if this user may see them.
+//! - A *delay path* (`delay.rs`) is the chain of *wait queues*, each with a TTL, in which a delayed message waits.
+//! - A *copy* is a received message that is published again, as by a redrive.
+//! - A *keyed* queue keeps the messages of each key in order. On RabbitMQ, its `max_per_key` is always 1.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +42,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::{MessageSource, SourceOptions};
 
-/// The longest name in bytes. It leaves room for the suffix of the dead-letter queue.
+/// The longest name in bytes: the 255 of AMQP, less the `.dlq` of the dead-letter queue.
 const LONGEST_NAME: usize = 251;
 
 /// The longest name in bytes that is not ASCII. RabbitMQ closes the connection if an error with the name has more than
@@ -69,6 +76,8 @@ impl RabbitBackend {
         self.client.count("stats", queue).await.map(Survey::from)
     }
 
+    /// Publishes to a queue. Even without a delay, a copy with a routing key of its own takes the delay path, because
+    /// the default exchange would replace that key with the name of the queue.
     async fn send(&self, queue: &str, message: Message, delay: Option<Duration>) -> Result<()> {
         if delay.is_some() || message.is_copy() && DelayPath::is_needed(queue, &message) {
             return Box::pin(self.client.publish_on_path(queue, &message, delay.unwrap_or_default())).await;
@@ -102,7 +111,9 @@ impl RabbitBackend {
         })
     }
 
-    /// Returns true if a topology shows that the delayed message plugin takes this message, which it would also return.
+    /// Returns true if the topology shows that an exchange of the delayed message plugin takes this message. The plugin
+    /// returns each mandatory message that it delays, although it delivers it later, so such a message must not be
+    /// mandatory.
     fn is_kept_by_plugin(&self, exchange: &str, key: &str, message: &Message) -> bool {
         asks_for_delay(message.headers())
             && self.client.restorer().with_record(|record| {
@@ -270,7 +281,7 @@ impl Backend for RabbitBackend {
         Box::pin(async move {
             check("broadcast", topic)?;
             match self.client.publisher().publish(Target::Topic(topic), &message).await {
-                // The topic has never had a subscriber.
+                // The first subscriber creates the exchange, so without one, nobody listens.
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
                 published => published,
             }
@@ -285,7 +296,8 @@ impl Backend for RabbitBackend {
             if opened.is_ok() {
                 self.client.restorer().add_subscriber(&queue, topic);
             }
-            // Only an open source waits for an exchange of another type.
+            // `Unsupported` means an exchange whose type has no key for all messages. The driver makes that transient,
+            // so that an open source waits for the exchange to be replaced. A new subscriber fails for good.
             opened.map_err(|error| match error.kind() {
                 ErrorKind::Unsupported => error.with_transient(false),
                 _ => error,
@@ -332,6 +344,8 @@ impl Tools for RabbitBackend {
     ) -> Option<BoxFuture<'a, Result<Survey>>> {
         Some(Box::pin(async move {
             let survey = self.count(view).await?;
+            // A source has no consumer for a moment whenever it changes its prefetch. So if messages wait without a
+            // consumer, a second count must confirm that. For a dead-letter queue, it is the normal state.
             if survey.presence == Presence::Present
                 || survey.stats.ready == 0
                 || options.dead_letters_of(queue) == queue

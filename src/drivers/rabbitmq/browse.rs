@@ -1,8 +1,20 @@
 //! Lists the messages of a queue without consuming them, over AMQP 0-9-1.
 //!
-//! AMQP cannot peek, so a scan takes the messages, and requeues them all at its end. A requeue can count towards the
-//! delivery limit of a quorum queue. So a message that is near that limit, or a dead letter that is over it, is
-//! replaced with a copy at the end of the queue. The copy has the scan's [`Mark`], so that it is not listed twice.
+//! AMQP cannot peek, so a *scan* takes the messages in *pages*, and requeues them all at its end. That can lose
+//! messages, because a quorum queue drops one that returns more often than its *delivery limit* allows. A message in
+//! such danger is replaced with a *copy*: it is published again, to the end of the queue, and the original is acked.
+//! The copy has the scan's [`Mark`], a random id in a header, so that it is not listed twice.
+//!
+//! The queue's *profile* (its type and arguments, and the broker's version) decides which messages need that:
+//!
+//! | queue | `counts_requeues` | needs a copy | if the user may not publish |
+//! |---|---|---|---|
+//! | classic | false | nothing | |
+//! | quorum before RabbitMQ 4.3, or LavinMQ | true | a message near the limit | refused, unless there is no limit |
+//! | quorum from 4.3 on | false | an *over-limit* dead letter | stops at the first such letter |
+//!
+//! An over-limit letter was dead-lettered at the delivery limit of its first queue, and keeps that count. If a policy
+//! gives the dead-letter queue a limit, too, any return drops the letter.
 
 use std::time::Duration;
 
@@ -41,6 +53,10 @@ const COPY_TEST_TIME: Duration = Duration::from_secs(2);
 const REQUEUE_TIME: Duration = Duration::from_micros(200);
 
 /// Visits the messages that the queue has at the start. They stay unsettled until the end, so that none arrives twice.
+/// `has_dead_letters` is true for a dead-letter queue.
+///
+/// An early return closes the channel. That requeues the messages as well, but counts as a failed delivery for each,
+/// and does not wait until they are back.
 pub(super) async fn scan(
     client: &Client,
     queue: &str,
@@ -48,13 +64,15 @@ pub(super) async fn scan(
     mut visitor: Visitor<'_>,
 ) -> Result<()> {
     let profile = inspect(client, "browse", queue).await?;
+    // With `x-delayed-retry-type`, the listing would delay each message that it has read.
     if profile.delays_requeues() {
         return Err(browsing_refused(queue));
     }
     if profile.counts_requeues && !profile.is_unlimited() {
         check_copying(client).await.map_err(|error| error.with_context("queue", queue))?;
     }
-    // The broker can drop each over-limit letter that is taken and not copied, so the first one must be the last.
+    // Each over-limit letter that is taken and not copied can be lost. If copies fail, pages of one message limit the
+    // loss to one letter, because the scan ends at the first.
     let may_be_over_limit = has_dead_letters && !profile.counts_requeues && profile.kind != Kind::Classic;
     let largest_page = if may_be_over_limit && !can_copy(client).await { 1 } else { usize::MAX };
     // A limit that cannot be seen may be as low as 1.
@@ -62,9 +80,11 @@ pub(super) async fn scan(
     let safe_requeues = if is_hidden { 1 } else { profile.safe_requeues() };
     let total = usize::try_from(client.count("browse", queue).await?.messages).unwrap_or(usize::MAX);
     let reader = Reader { client, channel: client.consuming().channel().await?, queue, mark: Mark::random() };
+    // The number of other consumers, before this scan adds to it. `are_back` waits for it to return.
     let consumers = reader.call(count(&reader.channel, queue)).await?.consumer_count();
     let from = ReadFrom { queue, has_dead_letters };
-    // Also asks an empty queue, which may refuse to be browsed.
+    // Decides how far to read, since messages with a priority can arrive meanwhile, and overtake the counted ones. It
+    // takes at least one, so that an empty queue with a single active consumer refuses the scan, as a full one does.
     let mut extent = ScanRange::new(total.max(1));
     // This scan's own copies: how many are still in the queue, and the ones it has read that a requeue would drop.
     let (mut unread_copies, mut over_limit_copies) = (0_usize, Vec::new());
@@ -75,12 +95,14 @@ pub(super) async fn scan(
         if page.is_empty() {
             break;
         }
-        // A copy with a priority overtakes the unread messages.
+        // The scan can meet its own copies: one with a priority overtakes the unread messages. They are not listed.
         let read = |delivery: Delivery| (delivery.delivery_tag, received(delivery, from));
         let (copies, page): (Vec<_>, Vec<_>) =
             page.into_iter().map(read).partition(|(_, message)| reader.mark.is_on(message));
         let needs_copy = |(_, message): &&(u64, Message)| is_requeued_as_copy(message, safe_requeues);
         let to_copy = Vec::from_iter(page.iter().filter(needs_copy).cloned());
+        // After a failed copy, a message near the limit may still survive this requeue, so the scan goes on. An
+        // over-limit letter may not, so the scan takes no further ones.
         match reader.replace(&to_copy).await {
             Ok(()) => {}
             Err(error) if profile.counts_requeues => warn_of_failed_copy(queue, &error),
@@ -90,7 +112,8 @@ pub(super) async fn scan(
             }
         }
         unread_copies = (unread_copies + to_copy.len()).saturating_sub(copies.len());
-        // Any other delivery limit allows the first requeue of a copy.
+        // With a limit of 0, even the first requeue drops a copy. So those that the scan has taken are copied once
+        // more, after the loop, where it cannot meet them again.
         if profile.delivery_limit() == Some(0) && profile.counts_requeues {
             over_limit_copies.extend(copies);
         }
@@ -99,6 +122,7 @@ pub(super) async fn scan(
                 visitor.visit(message);
             }
         }
+        // The count is used up. Whatever is still in the queue, except this scan's copies, may have been overtaken.
         if extent.left() == 0 && visitor.wanted() > 0 {
             let ready = reader.call(count(&reader.channel, queue)).await?.message_count() as usize;
             extent.extend(ready.saturating_sub(unread_copies));
@@ -114,15 +138,17 @@ pub(super) async fn scan(
     }
     // Tag 0 stands for all that are left.
     reader.call(reader.channel.basic_nack(0, BasicNackOptions { multiple: true, requeue: true })).await?;
-    // The next command must find the messages. A quorum queue counts each fetch and each page as a consumer until its
-    // messages are settled. A classic queue answers before it has requeued them.
+    // A nack has no reply, and a redrive that follows at once must find the messages. So the scan waits for a sign that
+    // they are back. A quorum queue counts each `basic.get` and each page as a consumer until its messages are settled.
+    // A classic queue answers before it has requeued them, so its length must tell, unless a consumer takes them.
     let are_back = |found: &lapin::Queue| match profile.kind {
         Kind::Classic => found.message_count() as usize >= total || found.consumer_count() > 0,
         _ => found.consumer_count() <= consumers,
     };
     if seen > 0 {
         let limit = SETTLING_TIME * 5 + REQUEUE_TIME * u32::try_from(seen).unwrap_or(u32::MAX);
-        // Only quorum queues that do not count requeues can delay them.
+        // The messages are settled, but neither ready nor with a consumer. So a policy, which AMQP does not show,
+        // delays them. Only quorum queues from RabbitMQ 4.3 on can do that, and these do not count requeues.
         let are_delayed = |found: &lapin::Queue| {
             !profile.counts_requeues
                 && found.consumer_count() == 0
@@ -192,7 +218,9 @@ impl Reader<'_> {
     /// Takes up to `count` messages. Returns none only if the queue is empty.
     async fn take(&self, count: usize, kind: Kind) -> Result<Vec<Delivery>> {
         let Some(first) = self.get().await? else { return Ok(Vec::new()) };
-        // The end of a consumer can delete a classic queue. A quorum queue writes each fetch to its disk.
+        // A consumer is faster on a quorum queue, which writes each `basic.get` to its disk. Any other queue may be
+        // auto-delete, so that the end of a consumer would delete it. The first message always comes from `basic.get`,
+        // which a quorum queue with a single active consumer refuses.
         let others = match kind {
             Kind::Quorum if count > 1 => self.consume(count - 1).await?,
             _ => try_join_all((1..count).map(|_| self.get())).await?.into_iter().flatten().collect(),
@@ -259,6 +287,7 @@ async fn can_copy(client: &Client) -> bool {
     matches!(within(&SystemClock, COPY_TEST_TIME, check_copying(client)).await, Some(Ok(())))
 }
 
+/// Explains the refusal of `basic.get`. The broker reports it as a locked resource, which maps to `AlreadyClaimed`.
 fn explain(error: Error) -> Error {
     if error.kind() != ErrorKind::AlreadyClaimed {
         return error;

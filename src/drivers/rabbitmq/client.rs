@@ -3,6 +3,16 @@
 //!
 //! It also has the simplest commands, such as looking up a queue. `inspect`, `declare`, `wait_queues` and `consume` add
 //! further methods to [`Client`], which use only its accessors.
+//!
+//! - The *declarer* (`declare`) sends declarations, in a *session*. The *restorer* (`restore.rs`) records those of the
+//!   program, and repeats them after a lost connection.
+//! - An *inspection* (`inspect`) finds the *profile* of a queue: its type and its arguments. AMQP cannot ask for these,
+//!   so it declares the queue with guessed ones, and reads the refusals, each of which the broker logs.
+//! - A *delay path* (`delay.rs`) is the chain of *wait queues*, each with a TTL, in which a retry or a delayed message
+//!   waits.
+//!
+//! Publishing has its own connections, because during a memory or disk alarm, the broker reads nothing from a
+//! connection that has published, not even acks. So nothing may publish on `consuming`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,6 +54,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Client {
     /// The connection for consumers and for short commands. It owns the exclusive queues.
     consuming: Arc<Connection>,
+    /// The connections on which sources test whether a quorum queue works on a node.
     probes: Probes,
     publisher: Publisher,
     declarer: Arc<Declarer>,
@@ -55,11 +66,13 @@ pub(super) struct Client {
     /// The last queue that was inspected, unless it has the settings of windlass. The next inspection guesses these
     /// first.
     last_foreign: Mutex<Option<Declaration>>,
+    /// Warns once of each risk of a queue, such as a setting that can lose messages.
     risks: RiskLog,
     /// True from the warning of one source about an outage, until any source has a channel again.
     has_logged_outage: AtomicBool,
     delay_paths: Arc<DelayPathBuilder>,
     delay_paths_task: AbortOnDropHandle<()>,
+    /// Remembers which priorities each queue sorts by, so that a publish with another one can be refused.
     priorities: PriorityGuard<Inspected>,
 }
 
@@ -79,6 +92,8 @@ impl Client {
         let _ = channel.close(200, "".into()).await;
         publishing.set_publish_timeout(consuming.publish_timeout());
         let consuming = Arc::new(consuming);
+        // For the connections of declarations and probes, which the broker may close in reply to a command. That must
+        // not be reported as an outage.
         let silent = Dialer::silent(endpoint);
         let declarer =
             Arc::new(Declarer::new(Arc::clone(&consuming), Arc::clone(&silent), Arc::clone(&config)));
@@ -158,6 +173,7 @@ impl Client {
             channel.exchange_declare(name, ExchangeKind::Headers, options, Default::default()).await
         };
         match self.on_channel(operation, find).await {
+            // `NotFound` from connecting means a missing virtual host.
             Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => Ok(false),
             found => found.map(|()| true),
         }
@@ -194,14 +210,15 @@ impl Client {
             .map_err(|error| self.name_queue(error, operation, queue))
     }
 
-    /// Declares a queue passively. Fails if it is missing. The numbers of a slow queue are zero.
+    /// Declares a queue passively. Fails if it is missing. For a quorum queue that answers slowly, the broker reports
+    /// no messages and no consumers, so use `count` if the numbers matter.
     pub(super) async fn look_up(&self, operation: &'static str, queue: &str) -> Result<Queue> {
         let found = self.on_channel(operation, async |channel: &Channel| count(channel, queue).await).await;
         found.map_err(|error| self.name_queue(error, operation, queue))
     }
 
     fn name_queue(&self, error: Error, operation: &'static str, queue: &str) -> Error {
-        // A connect does not find a virtual host.
+        // `NotFound` from connecting means a missing virtual host.
         let is_missing = error.kind() == ErrorKind::NotFound && error.operation() != "connect";
         if !is_missing {
             return explain_look_up(error, self.consuming.version()).with_context("queue", queue);

@@ -3,7 +3,8 @@
 //!
 //! These words have one meaning throughout:
 //!
-//! - A *source* is what the program reads. It outlives channels and connections.
+//! - A *source* is what the program reads. It outlives channels and connections. The *engine* is its part that all
+//!   brokers share: it calls the driver, and buffers messages for the program.
 //! - A *consumer* is an AMQP consumer. Its prefetch is fixed, so a source starts a new one to change the prefetch.
 //! - A message is *pushed* once the broker has delivered it, and *fetched* once the engine has taken it.
 //! - The *credit* is the number of further messages that the broker may push.
@@ -11,6 +12,9 @@
 //! - An *anchor* is a consumer with a prefetch of 1 and the lowest priority. It only keeps the broker from deleting a
 //!   queue that is auto-delete, or has `x-expires`.
 //! - A *copy* is a delivery that is published again, after which the original is acked.
+//! - The *profile* of a queue is its type, its arguments and the broker's version, as far as this user can see them.
+//! - A *marker* is a helper queue that tells another process something. `failing_marker`, `retry_marker` and
+//!   `driver/crashes.rs` each have their own.
 
 mod acks;
 mod consumer_mode;

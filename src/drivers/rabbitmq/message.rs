@@ -1,5 +1,9 @@
 //! Converts between messages and lapin's deliveries, properties and tables. The meaning of windlass's own headers is in
 //! [`rules`](super::rules), which the AMQP 1.0 driver shares.
+//!
+//! A *copy* is a received message that is published again, as for a retry. It must keep what its publisher has set, so
+//! a property that `received` reads must also be written by `properties`. Three are *withheld*, and travel as headers:
+//! `expiration`, which the broker would apply again, `user_id`, which it refuses from another user, and `cluster_id`.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +30,7 @@ pub(super) fn broker_count(delivery: &Delivery) -> i64 {
     count.and_then(|count| read(count).as_i64()).unwrap_or(0)
 }
 
-/// Converts a delivery.
+/// Converts a delivery. `from` names its queue, and says whether that is a dead-letter queue.
 pub(super) fn received(delivery: Delivery, from: ReadFrom<'_>) -> Message {
     let returned = broker_count(&delivery);
     let Delivery { exchange, routing_key, redelivered, properties, data, .. } = delivery;
@@ -36,6 +40,7 @@ pub(super) fn received(delivery: Delivery, from: ReadFrom<'_>) -> Message {
     let text = |text: &Option<ShortString>| text.as_ref().map(|text| text.as_str().to_owned());
     let mut message = match text(properties.message_id()) {
         Some(id) => Message::identified(id, data.into()),
+        // An operator selects dead letters by id, so one without an id needs the same with each delivery.
         None if from.has_dead_letters => Message::unnamed(data.into()),
         None => Message::without_id(data.into(), redelivered),
     };
@@ -70,7 +75,8 @@ pub(super) fn received(delivery: Delivery, from: ReadFrom<'_>) -> Message {
     add_history(message, headers, own, &deaths, from)
 }
 
-/// Returns the AMQP properties of a message to `exchange`. Counts are headers, unless they have their first value.
+/// Returns the AMQP properties of a message to `exchange`. The attempt and the crash count become headers, unless they
+/// still have their initial value.
 pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicProperties> {
     let mut table = FieldTable::default();
     for (name, value) in to_publish(message.headers()) {
@@ -79,6 +85,8 @@ pub(super) fn properties(message: &Message, exchange: &str) -> Result<BasicPrope
     for (name, value) in withheld_headers(message) {
         table.insert(name.into(), text(&value));
     }
+    // A copy that takes another exchange than its original keeps the original route in headers. `route_headers` returns
+    // them only for the default exchange, so `""` asks for them whatever `exchange` is.
     if message.route().is_some_and(|route| route.exchange != exchange) {
         for (name, value) in route_headers(message, "") {
             table.insert(name.into(), text(value));
@@ -126,7 +134,8 @@ pub(super) fn frame_size(properties: &BasicProperties) -> u64 {
         return 0;
     }
     let written = gen_properties(properties)(Vec::new().into());
-    // lapin reports the error.
+    // A frame adds 20 bytes: 7 for its header, 12 for the class, the weight and the body size, and the end byte.
+    // Properties that cannot be encoded count as 0, because lapin reports that error when it sends them.
     written.map_or(0, |written| written.into_inner().1 + 20)
 }
 

@@ -172,6 +172,8 @@ impl Config {
 
     fn from_variables(prefix: &str, variables: impl Iterator<Item = (String, String)>) -> Result<Self> {
         let mut ours = with_prefix(prefix, variables);
+        // `URI` replaces the whole configuration, so it goes first. The others stay sorted by name, which puts `PORT`
+        // after the `HOST` or `HOSTS` to which it applies.
         ours.sort_by_key(|(name, _)| name != "URI");
         let mut config = Self::default();
         for (name, value) in ours {
@@ -189,7 +191,7 @@ impl Config {
         let number = || value.parse().map_err(|_| invalid("the value must be a whole number"));
         match name {
             "HOST" | "HOSTS" => self.hosts = value.split(',').map(|host| host.trim().to_owned()).collect(),
-            // Other values belong to other programs.
+            // A value that is not a port number belongs to another program, and is ignored.
             "PORT" => {
                 if let Ok(port) = value.parse() {
                     self.hosts = self.addresses(port)?.iter().map(Address::to_string).collect();

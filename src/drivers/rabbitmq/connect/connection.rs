@@ -1,7 +1,16 @@
 //! Keeps a connection open, and opens its channels.
 //!
-//! A connection is *retired* when new channels must use another one, as after a changed password. Its open channels go
-//! on.
+//! A `Connection` lasts until `close`, and has at most one current `Open`, which is one TCP connection. That is
+//! *retired* when new channels must use another one. Its open channels go on, and it closes with the last of them.
+//! There are three reasons:
+//!
+//! - It has no channel numbers left. lapin never reuses the number of a channel that the broker has closed, and the
+//!   broker closes one for each refused command.
+//! - A permission was refused, and the settings have changed since, as after a new password.
+//! - Its node seems to be cut off from the cluster (`leave`).
+//!
+//! The *dialer* chooses among the hosts, and reports lost connections, for all connections of a `Broker`. A *watch* is
+//! its handle for one of them. The *peer* (`peer.rs`) has the facts that lapin does not expose.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -136,7 +145,8 @@ impl Connection {
         let _ = self.link.get().now_or_never();
     }
 
-    /// Opens a channel. Connects first if necessary.
+    /// Opens a channel. Connects first if necessary. If the connection refuses the channel, retires it, and tries once
+    /// more on a new one.
     pub(in crate::drivers::rabbitmq) async fn channel(&self) -> Result<Channel> {
         let opened = self.closed.run_until_cancelled(async {
             let open = self.open().await?;
@@ -160,6 +170,7 @@ impl Connection {
             match open.channel().await {
                 Ok(channel) => Ok(Some(channel)),
                 Err(error) if error.kind() != ErrorKind::Refused => Err(error),
+                // `Refused` means that no number is free. Waiting helps only if open channels have most of them.
                 Err(_) if open.is_usable() && !open.has_lost_many_numbers() => Ok(None),
                 Err(_) => self.channel().await.map(Some),
             }

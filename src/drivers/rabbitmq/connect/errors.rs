@@ -24,7 +24,7 @@ pub(in crate::drivers::rabbitmq) fn lacks_permission(error: &Error) -> bool {
 
 /// Adds the fix to the error of a passive declaration, if only this release refuses it.
 ///
-/// A source cannot do without: it keeps the order of requeued messages by the numbers in the reply.
+/// There is no fallback, because a source needs the message count in the reply to keep requeued messages in order.
 pub(in crate::drivers::rabbitmq) fn explain_look_up(error: Error, version: Option<Version>) -> Error {
     if !lacks_permission(&error) || !version.is_some_and(|version| STRICT_RELEASES.contains(&version)) {
         return error;
@@ -62,13 +62,17 @@ pub(in crate::drivers::rabbitmq) fn is_outage(error: &Error) -> bool {
     error.operation() == "connect" || cause.is_some_and(lapin::Error::is_io_error)
 }
 
-/// Returns true if the user lacks a permission.
+/// Like `lacks_permission`, for an error that is not classified yet.
 pub(in crate::drivers::rabbitmq) fn is_forbidden(error: &lapin::Error) -> bool {
     let forbidden = AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
     matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if *error.kind() == forbidden)
 }
 
-/// Maps an error of the client to its kind.
+/// Maps an error of lapin to its kind. In AMQP, a *soft* error closes the channel, and a *hard* one the connection.
+///
+/// The `operation` `"connect"` has a meaning: the same codes then stand for a refused login or a missing virtual host.
+/// `is_outage`, `is_at_connection_limit` and `client.rs` test for that word, too. Other functions search the broker's
+/// text, so it must stay in the error's chain.
 pub(in crate::drivers::rabbitmq) fn classify(operation: &'static str, error: &lapin::Error) -> Error {
     let text = error.to_string();
     if let Some(limit) = connection_limit(&text).filter(|_| operation == "connect") {

@@ -152,9 +152,10 @@ pub(in crate::drivers::rabbitmq) struct RepairingStream<S> {
     whole: usize,
     /// The end of the bytes that lapin has.
     given: usize,
-    /// The number of bytes that were sent before lapin has written them.
+    /// The bytes of the protocol header that `await_greeting` has sent, and that lapin has yet to write. Those writes
+    /// are dropped, or the broker would get the header twice.
     sent_ahead: usize,
-    /// The read that waits for lapin to write them. It would refuse an earlier answer.
+    /// The read that waits for `sent_ahead` to reach 0. lapin would refuse a greeting before it has written its header.
     early_read: Option<Waker>,
     /// Sees each repaired method frame, and may change it. Returns false to hide the frame from lapin.
     filter: Option<Filter>,
@@ -182,7 +183,8 @@ impl<S> RepairingStream<S> {
     fn frames(&mut self) {
         while let Some(head) = self.read.get(self.whole..self.filled).and_then(<[u8]>::first_chunk::<HEAD>) {
             let [_, _, _, length @ ..] = *head;
-            // A broker with another protocol version answers with a header instead of a frame.
+            // Frame types end at 8. A broker with another protocol version answers with `AMQP…` instead, which has no
+            // length, and must reach lapin for its error. The 1 is the end byte.
             let len = if head[0] > 8 { HEAD } else { u32::from_be_bytes(length) as usize + HEAD + 1 };
             if self.whole + len > self.filled {
                 return;

@@ -1,4 +1,8 @@
 //! Reads the frames of the broker before lapin does, for the facts that lapin hides and the closes that it mishandles.
+//!
+//! `frame_repair.rs` passes each method frame to `Peer::filter`. A *refusal* is a `channel.close` with an error,
+//! which is how the broker rejects a command. lapin gets it with the code for success, so callers must take the reason
+//! from here, as `Channel::run` does. The *greeting* is the broker's first frame, `connection.start`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,6 +50,7 @@ impl Peer {
                 let is_forbidden = *error.kind() == AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
                 self.has_forbidden.fetch_or(is_forbidden, Ordering::Relaxed);
                 self.refusal(number).get_or_init(|| error);
+                // The reply code follows the class and the method, of two bytes each.
                 frame[HEAD + 4..HEAD + 6].copy_from_slice(&REPLY_SUCCESS.to_be_bytes());
             }
             // If both sides close a channel at once, each confirms the other's close. lapin has forgotten the channel

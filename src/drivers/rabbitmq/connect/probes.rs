@@ -1,7 +1,9 @@
-//! Asks a chosen node if a quorum queue works there.
+//! Asks a chosen node if a quorum queue works there, for the watchdog of a source.
 //!
-//! The probe is `basic.get`, which needs the majority of the queue. It finds no message while a consumer has credit.
-//! Probes have their own connections, because the broker ends a connection on which that command fails.
+//! A node that is cut off from its cluster still reports the last numbers of its queues. So the probe is `basic.get`,
+//! which needs the majority of the queue. It finds no message while a consumer has room in its prefetch, and otherwise
+//! puts the message back. Probes have their own connections, because the broker ends a connection on which that command
+//! fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +84,8 @@ impl Probe<'_> {
                     self.channel = Some(channel);
                     return ProbeResult::Works;
                 }
+                // The channel has opened, so the node is there. Without a majority, the command hangs, or the broker
+                // ends the connection.
                 Err(error) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Disconnected) => {
                     (error, ProbeResult::Silent)
                 }

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use crate::drivers::rabbitmq::connect::count::SETTLING_TIME;
 
-/// The number of unanswered commands that a channel sends to a quorum queue. It holds back further settlements, and
-/// forgets them if it closes.
+/// The number of unanswered commands that the broker's side of a channel sends to a quorum queue. It holds back further
+/// settlements, and forgets them if it closes, so that acked messages are delivered again. `SMALL_ROUND` in
+/// `requeues.rs` must stay below this.
 const PIPELINED: usize = 32;
 
-/// The settlements that were sent since the last gap of [`SETTLING_TIME`].
+/// The settlements that were sent since the last pause of [`SETTLING_TIME`]. They have no reply, so this is how a
+/// source knows whether to wait before it closes its channel.
 #[derive(Debug, Default)]
 pub(super) struct Burst {
     frames: usize,
@@ -57,7 +59,7 @@ impl AckRate {
         self.current += acks;
     }
 
-    /// Returns true if the source settles this many messages within a moment, at its recent pace.
+    /// Returns true if the source settles this many messages within a moment: twice the time of the two periods.
     pub(super) fn soon_settles(&mut self, messages: usize, now: Instant) -> bool {
         self.add(0, now);
         (self.current + self.previous) * 2 >= messages
@@ -81,7 +83,8 @@ pub(super) struct Acks {
     in_use: BTreeSet<u64>,
     /// Acked tags whose frame is not sent, with the time of the ack. Oldest first.
     unsent: Vec<(u64, Instant)>,
-    /// True while no acks may be sent, because each would let the broker push a further message.
+    /// True while no acks may be sent, because each would let the broker push a further message. The driver sets it to
+    /// stop the deliveries before it cancels a consumer.
     pub(super) are_withheld: bool,
 }
 
@@ -145,7 +148,7 @@ impl Acks {
         self.unsent.first().filter(|_| !self.are_withheld).map(|(_, at)| *at)
     }
 
-    /// Returns the number of deliveries after `tag` that are unsettled for the broker.
+    /// Returns the number of deliveries after `tag` that are unsettled for the broker, which includes the unsent acks.
     pub(super) fn open_after(&self, tag: u64) -> usize {
         let unsent = self.unsent.iter().map(|(tag, _)| tag);
         self.unsettled.keys().chain(unsent).filter(|other| **other > tag).count()

@@ -11,8 +11,16 @@
 //! | `keyed` | the settings and warnings of a keyed queue |
 //! | `check`, `watchdog` | notice a replaced or unresponsive queue |
 //!
-//! `consume.rs` defines the terms, such as *pushed*, *credit* and *anchor*. The *restorer* (`restore.rs`) declares queues
-//! and bindings again after a lost connection.
+//! The *engine* is the part of a source that all brokers share. It calls `prefetch` to say how many messages it wants,
+//! `wait` until the broker has *pushed* some, `fetch` to take them, and `settle`. To pause, it calls `prefetch` with 0,
+//! and then `flush`.
+//!
+//! - The *subscription* is the current channel with its consumers and unsettled deliveries, and the *slot* holds it.
+//! - The *planner* chooses the prefetch, within what the `ConsumerMode` of the queue allows.
+//! - The *profile* is the queue's type and arguments, and the broker's version, as far as this user can see them.
+//! - The *restorer* (`restore.rs`) declares queues and bindings again after a lost connection.
+//!
+//! `consume.rs` defines the other terms, such as *credit* and *anchor*.
 
 mod check;
 mod consumers;
@@ -83,16 +91,22 @@ pub(in crate::drivers::rabbitmq) struct RabbitDriver {
     queue: String,
     access: Access,
     options: SourceOptions,
+    /// Whether the queue must keep the messages of each key in order.
     keys: Keys,
+    /// The recent refusals of the publishes that replace deliveries, as for a retry.
     copies: Copies,
+    /// Decides when to declare the empty queue that tells the CLI that all messages are being retried.
     failing: FailingMarker,
-    /// `None` for an exclusive queue, which no other process continues.
+    /// The name of the queue that records, for the next process, the retries that wait in this one. `None` for an
+    /// exclusive queue, which no other process continues.
     retry_marker: Option<String>,
     crashes: CrashCounter,
     state: Mutex<State>,
     slot: Arc<Mutex<Slot>>,
     /// Held while a consumer starts or ends, because the engine can start a call while a slow one still runs.
     changing: Arc<tokio::sync::Mutex<()>>,
+    /// These three limit a warning to one for each source: about requeues that lose their order, about the broker's
+    /// disk, and about a dead-letter exchange that takes no letters.
     order_warning: Once,
     log_warning: Once,
     exchange_warning: Once,
@@ -130,9 +144,11 @@ struct State {
     /// True if the queue may have been replaced by the time that the next channel opens. Each consumer sets it, because its
     /// channel may end for that reason, and the inspection before the next channel clears it.
     is_outdated: bool,
-    /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts.
+    /// True from a sign that the queue was deleted, such as a cancelled consumer, until the next consumer starts. A
+    /// queue that was created again has no bindings, so that consumer asks the restorer for them.
     may_lack_bindings: bool,
-    /// True from the opening of a channel until the queue was bound for its delayed messages, or that was refused.
+    /// True from the opening of a channel until the queue was bound to the exchange through which its retries return,
+    /// or that was refused. The restorer does not know this binding, so it has its own flag.
     needs_rebind: bool,
     /// True if the last inspection has found the arguments of the queue.
     sees_arguments: bool,
@@ -283,6 +299,7 @@ impl RabbitDriver {
         if open.planner.mode() == ConsumerMode::AnchoredOrFixed {
             return Ok(Vec::new()); // the next call of `adapt` needs the first message
         }
+        // The watchdog has found that the queue does not answer. Without this error, it would only look empty.
         if open.is_silent && open.pushed.is_empty() {
             return Err(unanswered("receive", &self.queue));
         }
@@ -341,7 +358,8 @@ impl Driver for RabbitDriver {
             ..SourceFacts::new("rabbitmq", Capabilities::new().with_wait_queues(true))
         };
         SourceFacts {
-            // Each stop would delay all prefetched messages.
+            // A pause or a shutdown requeues all prefetched messages, and this queue would delay each of them. So the
+            // engine prefetches no reserve.
             prefetch_time: if setup.profile.delays_requeues() { Duration::ZERO } else { facts.prefetch_time },
             // No other program can replace the queue of a subscriber, and it does not consume without its binding.
             needs_checks: !is_subscriber,
@@ -358,6 +376,7 @@ impl Driver for RabbitDriver {
 
     async fn fetch(&self, request: Fetch) -> Result<Vec<(Message, Token)>> {
         let mut fetched = self.take_pushed(request)?;
+        // Before `count_crashes`, which may replace a message with a copy. That must have the mark, too.
         self.mark_returned_letters(&mut fetched);
         self.warn_about_priorities(&fetched);
         self.warn_about_hidden_keys(&fetched);
@@ -408,7 +427,8 @@ impl Driver for RabbitDriver {
 
     async fn prefetch(&self, demand: Credit) -> Result<()> {
         let _guard = self.changing.lock().await;
-        // Closes the channel. A new consumer on it would hide that the broker has taken messages back.
+        // After the broker has cancelled a consumer, the channel can stay open, although its messages may be back in
+        // the queue. A new consumer on it would hide that, so the channel is replaced.
         if self.lock().open().is_some_and(Subscription::has_ended) {
             self.lock().close();
             self.state().may_lack_bindings = true;
@@ -424,6 +444,8 @@ impl Driver for RabbitDriver {
         changed
     }
 
+    /// Requeues the pushed messages if the deliveries have stopped, and waits until the broker has read all
+    /// settlements. These have no reply, so another command on the same channel provides one.
     async fn flush(&self) -> Result<()> {
         let _guard = self.changing.lock().await;
         if self.lock().open().is_some_and(|open| !open.planner.is_consuming()) {

@@ -1,9 +1,17 @@
-//! An empty queue that shows the tools that a source retries all its messages.
+//! Keeps the *failing marker*: the empty queue `<queue>.wait.failing`, whose existence tells the tools (the CLI and the
+//! dashboard) that a source retries all its messages.
 //!
-//! A retry is a publish to a wait queue and an ack. So is a delayed message that succeeds, and the counters of the broker
-//! are the same for both.
+//! The broker's counters cannot show that. A retry is a publish to a wait queue (a queue with a TTL, in which it spends
+//! its delay) and an ack. So is a delayed message that succeeds.
 //!
-//! The marker expires soon, so that it does not outlast a recovery. While retries wait, each check of the source renews it.
+//! The source never deletes the marker. It expires soon after its last declaration, so that it does not outlast a
+//! recovery. While retries wait, each periodic check of the source renews it.
+//!
+//! | state | entered by | the marker is declared by |
+//! |---|---|---|
+//! | no streak | the start, or any ack | nothing |
+//! | a streak without `waits_until` | a batch with a retry and no ack | a retry after `INTERVAL` |
+//! | a streak with `waits_until` | that declaration | a retry, or a check before that time, once in each `INTERVAL` |
 
 use std::time::{Duration, Instant};
 
@@ -26,14 +34,14 @@ const OPERATION: &str = "mark queue as failing";
 /// The time for which retries must go on without an ack, and then the time between two declarations.
 const INTERVAL: Duration = Duration::from_secs(20);
 
-/// The marker's `x-expires`, which outlasts two periodic checks. It cannot change, because the broker refuses to
-/// declare a queue again with other arguments.
+/// The marker's `x-expires`, which outlasts two of the engine's periodic checks, a minute apart. It cannot change,
+/// because the broker refuses to declare a queue again with other arguments.
 const EXPIRY_MILLIS: i64 = 150_000;
 
 /// The timeout for the declaration. A batch of retries waits meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause after a failure, because the broker logs each refusal.
+/// The pause after a refusal, as for a missing permission, because the broker logs each one.
 const LONG_PAUSE: Duration = Duration::from_secs(600);
 
 /// The retries since the last ack.
@@ -91,7 +99,8 @@ impl FailingMarker {
         self.streak().as_mut().is_some_and(|streak| streak.waits_until > Some(now) && streak.take_turn(now))
     }
 
-    /// Without the marker, the verdict of the tools is only unknown. The consumer logs its failures anyway.
+    /// Declares the marker, which also restarts its expiry. A failure is only logged: the tools then cannot tell that
+    /// the handlers fail, and the consumer logs those failures anyway.
     pub(super) async fn declare(&self, client: &Client, queue: &str) {
         let declared = within(&SystemClock, TIMEOUT, request(client, queue)).await;
         let Err(error) = declared.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, OPERATION))) else {

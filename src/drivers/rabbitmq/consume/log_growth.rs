@@ -12,8 +12,8 @@ const NOTABLE_BYTES: u64 = 256 << 20;
 pub(super) struct LogGrowth {
     deliveries: u64,
     bytes: u64,
-    /// Its tag, and the number of acks that had passed it when it became the oldest. An earlier message was to blame
-    /// for those.
+    /// The tag of that delivery, and the number of later messages that were acked before it became the oldest. An
+    /// earlier message has kept those in the log, so they are subtracted.
     oldest: (u64, usize),
 }
 
@@ -23,9 +23,10 @@ impl LogGrowth {
         self.bytes += size as u64;
     }
 
-    /// Returns about the number of bytes that have passed the oldest message, if they are many and that message waits.
+    /// Estimates the bytes that were acked behind the oldest message, from the average size of all deliveries. Returns
+    /// them if they are many, and that message waits, as for a retry.
     ///
-    /// A long call holds the log, too, but it is healthy, and ends by itself.
+    /// A message on which a handler works holds the log, too, but that is healthy, and ends by itself.
     pub(super) fn check(&mut self, acks: &Acks) -> Option<u64> {
         let (tag, passed) = (*acks.unsettled.keys().next()?, acks.acks_since_oldest()?);
         if self.oldest.0 != tag {

@@ -1,25 +1,44 @@
 //! Decides how many messages the broker may push to a channel. Does no I/O, and takes the time as an argument.
 //!
-//! AMQP needs a new consumer for each new prefetch. The [`ConsumerMode`] says how a queue allows that:
+//! The prefetch of an AMQP consumer cannot change, so each new one needs a new consumer. `driver/prefetch.rs` passes
+//! the engine's demand to `Planner::next`, carries out the [`Step`], and reports back with the `note_` methods. The
+//! [`ConsumerMode`] says which steps the queue allows:
 //!
-//! ```text
-//! FreeOrFixed ------> Free or Anchored    a new consumer replaces the old one, with any prefetch
-//!                 |
-//! AnchoredOrFixed +-> Fixed               the consumer passes its place to a successor with a higher prefetch,
-//!                                         or has the full prefetch from the start
-//! ```
+//! | mode | queue | to change the prefetch | without demand |
+//! |---|---|---|---|
+//! | `Free` | an ordinary one | `Replace`, or `Probe` | `Stop` |
+//! | `Anchored` | is deleted without consumers | `Replace` | `Stop`, which leaves an anchor |
+//! | `Fixed` | has a single active consumer, mostly | `HandOver`, if `may_grow` | `Stay` |
+//! | `Keyed` | from `create_keyed_queue` | never | `Stay` |
+//! | `FreeOrFixed` | quorum, with hidden arguments | the driver tests the queue first | `Stay` |
+//! | `AnchoredOrFixed` | classic, with hidden arguments | `TestClassicQueue`, at the first message | `Stay` |
 //!
-//! A keyed queue is always `Keyed`: its prefetch is one setting of the program. A quorum queue delivers returned messages in
-//! the order of their return. If a consumer took only the first of them, and returned those again, they would come last.
+//! Four facts about RabbitMQ explain most rules:
 //!
-//! The driver carries out each [`Step`], and reports back with the `note_` methods. *Credit* is the number of further
-//! messages that the broker may push, and *surplus* the pushed messages that the engine does not want yet. An *anchor*
-//! is a minimal consumer that keeps an auto-delete queue alive. A message *crosses* a cancel if it is in transit at
-//! that moment.
+//! 1. A prefetch counts for one consumer. The messages of a cancelled one stay unsettled on the channel, and their acks
+//!    give the new one no credit.
+//! 2. A quorum queue delivers returns first, in the order of their return. If a source takes only the first few, and
+//!    returns those again, they come last. So an ordered source must take all of them, and the prefetch of a keyed
+//!    queue is one setting of the program. A classic queue puts each message back in its place.
+//! 3. A quorum queue takes back a message that *crosses* a cancel, that is, one in transit when its consumer ends.
+//! 4. The broker takes back the messages that stay unsettled for `consumer_timeout`, even if they only wait for a
+//!    worker. That counts towards their delivery limit, as a closed channel does. At that limit, it drops or
+//!    dead-letters them.
 //!
-//! A *return* is a message that the queue delivers again. A `limit` is the AMQP prefetch of one consumer, a `total` also
-//! counts the unsettled messages of earlier consumers, and `limits` are the program's settings. A message is *in use*
-//! while a handler works on it, and *held* while its retry waits in this process.
+//! The terms of this file:
+//!
+//! - The *demand* is the engine's `Credit`. Its `count` is the wanted number of unsettled messages, including those
+//!   that the source has, and its `limits` are the program's settings.
+//! - *Credit* otherwise is the number of further messages that the broker may push. Each ack that is sent adds one.
+//! - A `limit` is the prefetch of one consumer. A `total` also counts the unsettled messages of earlier consumers.
+//! - A *return* is a message that the queue delivers again. *Surplus* is pushed messages that the engine does not want
+//!   yet.
+//! - A message is *in use* while a handler works on it (a *call*), and *held* while its retry waits in this process.
+//! - An *anchor* is a consumer with a prefetch of 1 and the lowest priority, which keeps an auto-delete queue alive.
+//! - In a *handover*, a *successor* starts before the old consumer ends, so that no other process becomes the active
+//!   one.
+//! - A *round* is as many requeues as a queue keeps in order if they are sent at once (`requeues.rs`).
+//! - The *profile* is the queue's type and arguments, and the broker's version.
 
 #[cfg(test)]
 mod tests;
@@ -36,13 +55,14 @@ use crate::drivers::rabbitmq::rules::consumer_timeout;
 use crate::engine::Credit;
 use crate::source::Prefetch;
 
-/// The highest prefetch of a fixed consumer, unless its first fetch needs more.
+/// The highest prefetch of a fixed consumer, unless its first fetch needs more. It cannot give surplus back, so all of
+/// it stays in memory. `docs/reference/rabbitmq.md` states this number.
 const FIXED_PREFETCH: usize = 250;
 
 /// AMQP has 16 bits for a prefetch.
 const HIGHEST_PREFETCH: usize = u16::MAX as usize;
 
-/// The time after which messages that were pushed and not fetched are requeued.
+/// The time without a fetch after which any surplus is requeued, so that other consumers can take it.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The time for which a fixed prefetch must be too low before it grows. While an ack is being sent, one more message is
@@ -58,16 +78,16 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// queue has decided it, and when a fixed consumer gives up its place.
 pub(super) struct Planner {
     mode: ConsumerMode,
-    /// True if the program or the queue has needed an order at the last step.
+    /// True if the program has asked for an order, or the mode forbids requeues. Set by `follow`.
     keeps_order: bool,
     /// The `x-consumer-timeout` of new consumers.
     own_timeout: Option<i64>,
-    /// The number of unsettled messages that the broker may push to the newest consumer.
+    /// The prefetch of the newest consumer.
     limit: usize,
-    /// The last tag of earlier consumers. Their messages do not count towards `limit`.
+    /// The highest tag that was unsettled when that consumer started. Tags up to this one do not count towards `limit`.
     before: u64,
     growth: Growth,
-    /// The last timeout of this source, on any channel.
+    /// The last exceeded `consumer_timeout` of this source, on any channel. Unrelated to `own_timeout`.
     timeout: Option<LastTimeout>,
     /// The tag of the last redelivered message.
     last_return: u64,
@@ -80,6 +100,12 @@ pub(super) struct Planner {
 }
 
 /// The progress of a fixed consumer that can hand over.
+///
+/// ```text
+/// SeekingReturns --> Sufficient <--> Due
+/// ```
+///
+/// Each channel starts with `SeekingReturns`, and never comes back to it. It can also go straight to `Due`.
 #[derive(Clone, Copy)]
 enum Growth {
     /// It takes the messages that an earlier consumer has returned. A quorum queue delivers them in the order of their
@@ -100,9 +126,10 @@ pub(super) struct LastTimeout {
     safe_prefetch: usize,
     /// The number of calls that may have outlasted their deliveries. The next deliveries can only wait for them.
     late_calls: usize,
-    /// True until all the returned messages have arrived again.
+    /// True until a first delivery arrives. The queue delivers returns before those, so all that timed out are back by
+    /// then.
     applies: bool,
-    /// True until a later channel has ended for another reason.
+    /// True until a later channel has ended for another reason. It only explains a lost delivery, and limits nothing.
     pub(super) is_last_loss: bool,
 }
 
@@ -113,9 +140,10 @@ pub(super) struct Situation<'a> {
     pub(super) acks: &'a Acks,
     /// True if messages have arrived, and were not fetched.
     pub(super) has_pushed: bool,
-    /// True if some of those exceed the limit in bytes.
+    /// True if some of those exceed the limit in bytes. Only their tags were kept, so they must be requeued.
     pub(super) has_overflow: bool,
-    /// The most unsettled deliveries that a pushed message can have. `None` before the first one arrives.
+    /// The highest number of earlier deliveries without a settlement (crashes, lost channels) that a pushed message can
+    /// have. `None` before the first message arrives.
     pub(super) failures: Option<u32>,
     pub(super) now: Instant,
 }
@@ -130,7 +158,8 @@ pub(super) enum Step {
     Stop,
     /// End the consumer, and start one with the [next limit](Planner::next_limit).
     Replace(Replacement),
-    /// End the consumer, keep its messages, and start one with this limit.
+    /// End the consumer, keep its messages, and start one with this limit. A queue that sorts by priority then pushes
+    /// its most urgent messages, which the engine lets overtake the prefetched ones.
     Probe(usize),
     /// Let the broker use up the credit, and then ask for the [successor](Planner::successor).
     HandOver(Reason),
@@ -140,7 +169,7 @@ pub(super) enum Step {
 pub(super) struct Replacement {
     /// True if the messages that were pushed and not fetched return to the queue.
     pub(super) returns_surplus: bool,
-    /// The planned number of unsettled messages, with those of earlier consumers.
+    /// The planned number of unsettled messages, with those of earlier consumers. At most `peak`.
     total: usize,
     /// The number that a fast source may have for a moment instead.
     peak: usize,
@@ -181,7 +210,8 @@ impl Planner {
         self.mode = mode;
     }
 
-    /// Adopts the needs of the program. Call this before a consumer starts.
+    /// Updates `keeps_order` and `own_timeout` from the program's settings. Call this before a consumer starts, because
+    /// the timeout is an argument of `basic.consume`.
     pub(super) fn follow(&mut self, limits: Prefetch, profile: &Profile) {
         self.keeps_order = limits.ordered || !self.mode.can_requeue();
         let limits = limits.with_ordered(self.keeps_order);
@@ -189,7 +219,10 @@ impl Planner {
             .filter(|_| profile.is_new_quorum_queue());
     }
 
-    /// Records the start of a consumer. The limit of one with the lowest priority never applies, so the count stays.
+    /// Records the start of a consumer, which `took` so long.
+    ///
+    /// The priority `i32::MIN` marks a helper: an anchor, or the consumer that wakes a classic queue after a handover.
+    /// Its prefetch never becomes `limit`, so `before` stays.
     pub(super) fn note_consumer(&mut self, priority: i32, took: Duration, acks: &Acks) {
         self.round_time = Some(self.round_time.map_or(took, |shortest| shortest.min(took)));
         if priority > i32::MIN {
@@ -226,7 +259,8 @@ impl Planner {
         self.mode
     }
 
-    /// Returns the timeout for the planner of the next channel, when this one ends.
+    /// Returns the timeout for the planner of the next channel, when this one ends. That is a new one if the broker has
+    /// ended this channel with a timeout, and otherwise the one that this channel has inherited.
     pub(super) fn last_timeout(&self, has_timed_out: bool, acks: &Acks) -> Option<LastTimeout> {
         let Some(acked) = acks.acks_since_oldest().filter(|_| has_timed_out) else {
             return self.timeout.map(|earlier| LastTimeout { is_last_loss: false, ..earlier });
@@ -274,8 +308,9 @@ impl Planner {
 
     /// Returns true if no message may be in transit when the consumer is replaced.
     ///
-    /// A quorum queue takes back the messages that cross a cancel. It may delay them, and they would be out of order with
-    /// other returned ones. Before RabbitMQ 4.3, it may also shuffle them, or put them at its end.
+    /// A quorum queue takes back the messages that cross a cancel. That does harm if the queue delays requeued messages
+    /// (`x-delayed-retry-type`). It also breaks an order in two cases: they line up behind other returns that are still
+    /// in the queue, and before RabbitMQ 4.3 (`Round::Small`), the queue may shuffle them, or put them at its end.
     pub(super) fn must_avoid_crossing(&self, profile: &Profile) -> bool {
         let may_reorder = self.may_have_returns || Round::of(profile) == Round::Small;
         profile.delays_requeues() || self.keeps_order && may_reorder
@@ -285,15 +320,18 @@ impl Planner {
         self.own_timeout
     }
 
-    /// Returns true if the broker takes no message back from new consumers.
+    /// Returns true if new consumers ask for a timeout of ten years, so that the broker takes no message back from
+    /// them.
     pub(super) fn turns_timeout_off(&self) -> bool {
         self.own_timeout == Some(LONG_CONSUMER_TIMEOUT)
     }
 
-    /// Returns true if the consumer must end with its channel, although that counts as a failed delivery.
+    /// Returns true if a source that closes must end its consumer with the channel, instead of a cancel and requeues.
     ///
-    /// After a cancel, the next active consumer would overtake the pushed messages. Closing returns them first, so a fixed
-    /// consumer does that while the delivery limit allows it.
+    /// After a cancel, the next active consumer gets later messages at once, and overtakes the pushed ones. Closing
+    /// returns them first, but counts as a failed delivery for each. A keyed queue has a delivery limit that is out of
+    /// reach. Any other fixed consumer closes only while that count is low, and not if the queue delays failed
+    /// deliveries, which would let later messages overtake them as well.
     pub(super) fn leaves_by_closing(&self, Situation { profile, failures, .. }: Situation<'_>) -> bool {
         let is_affordable = failures.is_some_and(|failures| failures < profile.spare_deliveries());
         match self.mode {
@@ -306,10 +344,10 @@ impl Planner {
 
 /// The choice of the next step.
 impl Planner {
-    /// Returns the prefetch of the first fixed consumer.
+    /// Returns the prefetch of the first consumer in the modes `Fixed` and `Keyed`.
     ///
-    /// It cannot requeue a message, and the broker takes back all that wait for too long. So if it can hand over, it starts
-    /// with the messages that are needed at once.
+    /// Such a consumer cannot requeue its surplus, which can then run into `consumer_timeout`. So if it can grow later,
+    /// it starts with the messages that are needed at once. Otherwise, it takes the largest prefetch from the start.
     pub(super) fn first_fixed_limit(&mut self, demand: Credit, situation: Situation<'_>) -> usize {
         self.follow(demand.limits, situation.profile);
         if self.mode == ConsumerMode::Keyed {
@@ -329,6 +367,7 @@ impl Planner {
         let step = match self.mode {
             ConsumerMode::Free | ConsumerMode::Anchored if allowed.count == 0 => Step::Stop,
             ConsumerMode::Free if let Some(further) = allowed.further => {
+                // The last probe still has all its credit, so another one would find nothing either.
                 let is_waiting = self.limit == further && self.credit(situation.acks) == further;
                 if is_waiting { Step::Stay } else { Step::Probe(further.min(HIGHEST_PREFETCH)) }
             }
@@ -342,6 +381,9 @@ impl Planner {
     }
 
     /// Lowers a demand to the messages that the source can settle, or requeue in order, in time.
+    ///
+    /// Held retries come on top of both caps, because they occupy no worker, and could otherwise fill the whole
+    /// prefetch. In the result, `limits.messages` is at least `count`.
     fn allow(&self, Credit { mut count, mut limits, further }: Credit, situation: Situation<'_>) -> Credit {
         let Situation { profile, acks, .. } = situation;
         // After a `consumer_timeout`: the safe prefetch, or else one more message than those that occupy a worker.
@@ -354,6 +396,8 @@ impl Planner {
             count = count.min(on_demand.max(timeout.safe_prefetch) + acks.held());
             limits.messages = limits.messages.min(timeout.safe_prefetch);
         }
+        // An ordered source requeues in rounds when it closes, and has only a few seconds for that. Before RabbitMQ
+        // 4.3, a round has a fixed size, so the distance to the broker limits how many messages it may hold.
         if limits.ordered
             && self.mode == ConsumerMode::Free
             && let Some(returnable) =
@@ -366,13 +410,23 @@ impl Planner {
         Credit { count, limits, further }
     }
 
-    /// Each change stops the deliveries for a moment. So the limit grows by twice the missing number, and shrinks only when
-    /// most of it is surplus, or when a slow handler leaves messages unused for a while.
+    /// Decides whether to replace the consumer. Each change stops the deliveries for a moment, so changes are kept
+    /// rare.
+    ///
+    /// | `wanted`, against the current total | new total |
+    /// |---|---|
+    /// | higher | grows by twice the missing number |
+    /// | higher, from 0, or on a queue that delays requeues | `wanted` |
+    /// | at most a quarter, or lower and no fetch for `SURPLUS_TIMEOUT` | `wanted`, and the surplus returns |
+    /// | otherwise | no change, or `wanted` if an overflow must be requeued |
+    ///
+    /// The surplus stays if a requeue would break an order, or delay the messages.
     fn plan_replacement(
         &self,
         Credit { count: wanted, limits, .. }: Credit,
         situation: Situation<'_>,
     ) -> Step {
+        // Despite its name, this is a total.
         let limit = self.total_limit(situation.acks);
         let is_slow = after(self.fetched_at, SURPLUS_TIMEOUT) <= situation.now;
         let shrinks = wanted < limit && (wanted <= limit / 4 || is_slow);
@@ -384,7 +438,8 @@ impl Planner {
         let grows = (1..wanted).contains(&limit) && !avoids_requeues;
         let mut total = if grows { wanted * 2 - limit } else { wanted };
         if grows && limits.ordered && limit >= SMALL_ROUND {
-            // Each consumer can add a round of requeues. Doubling keeps them few.
+            // Beyond its first few messages, a round keeps the order only for those of one consumer. So each consumer
+            // can add a round when the source closes. Doubling keeps them few.
             total = total.max(limits.messages.min(limit * 2));
         }
         Step::Replace(Replacement {
@@ -395,7 +450,9 @@ impl Planner {
         })
     }
 
-    /// Returns the limit of the new consumer, after the old one has ended. With 0, none is needed.
+    /// Returns the limit of the new consumer, after the old one has ended: the planned total, less the messages that
+    /// are still unsettled. With 0, no consumer is needed. The sum can exceed the total until those messages are
+    /// settled.
     pub(super) fn next_limit(&mut self, replacement: Replacement, acks: &Acks, now: Instant) -> usize {
         let Replacement { total, peak, highest, .. } = replacement;
         let earlier = acks.unsettled.len();
@@ -410,15 +467,16 @@ impl Planner {
         limit.min(HIGHEST_PREFETCH)
     }
 
-    /// Hands over at first to collect the returns of an earlier consumer, and later if the prefetch has been too low for
-    /// `SHORTAGE`.
+    /// Decides whether a fixed consumer hands over. It does so at first to collect the returns that an earlier process
+    /// has left in the queue, and later if its prefetch has been too low for `SHORTAGE`.
     fn plan_handover(
         &mut self,
         Credit { count: wanted, limits, .. }: Credit,
         situation: Situation<'_>,
     ) -> Step {
         let Situation { profile, acks, failures, now, .. } = situation;
-        // Only a consumer that gets messages is known to be the active one.
+        // `failures` is `None` until a message has arrived. Until then, this consumer may be a standby, whose successor
+        // could take the queue from the active one.
         if !may_grow(profile, limits) || failures.is_none() {
             return Step::Stay;
         }
@@ -426,7 +484,7 @@ impl Planner {
         if matches!(self.growth, Growth::SeekingReturns) && self.room_for_returns(most, situation) > 0 {
             return Step::HandOver(Reason::Returns { most });
         }
-        // Retries that wait in this process stay with the earlier consumer.
+        // Held retries stay with the old consumer, so they need no room in the prefetch of the successor.
         let limit = wanted.saturating_sub(acks.held()).min(most);
         if limit + acks.held() <= self.total_limit(acks) {
             self.growth = Growth::Sufficient;
@@ -434,7 +492,8 @@ impl Planner {
         }
         let due = if let Growth::Due(due) = self.growth { due } else { after(now, SHORTAGE) };
         self.growth = Growth::Due(due);
-        // At least a quarter of the prefetch is in use. A handover needs a queue with enough messages to use up the credit.
+        // A handover withholds acks until the credit is used up, which needs a queue with enough messages. So it is
+        // tried only if at least a quarter of the prefetch is taken.
         let is_busy = self.credit(acks) * 4 <= self.limit * 3;
         if due <= now && is_busy { Step::HandOver(Reason::Shortage { limit }) } else { Step::Stay }
     }
@@ -461,7 +520,11 @@ impl Planner {
         }
     }
 
-    /// Returns the number of further returned messages to take. The total doubles with each successor.
+    /// Returns the number of further returns to take with a successor, so that the total doubles, up to `most`.
+    ///
+    /// Returns 0 if none are left, or the queue is classic, and so keeps their order by itself. It also does once they
+    /// have failed several times, because the next closed channel would count against each one that the source has
+    /// taken.
     fn room_for_returns(&self, most: usize, situation: Situation<'_>) -> usize {
         let Situation { profile, acks, failures, .. } = situation;
         let is_safe = failures.is_some_and(|failures| failures < profile.spare_deliveries());
@@ -473,8 +536,9 @@ impl Planner {
     }
 }
 
-/// Returns false if a fixed source must keep one consumer. After a crash, a quorum queue returns the messages of each
-/// consumer in order, but takes the consumers in any order.
+/// Returns false if a fixed source must keep its first consumer: if this release cannot hand over safely, or the
+/// program needs an order on a quorum queue. After a crash, such a queue returns the messages of each consumer in
+/// order, but takes the consumers in any order.
 fn may_grow(profile: &Profile, limits: Prefetch) -> bool {
     can_hand_over(profile) && (profile.kind == Kind::Classic || !limits.ordered)
 }

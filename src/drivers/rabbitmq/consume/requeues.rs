@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use crate::drivers::rabbitmq::inspect::profile::{Kind, NEW_QUORUM_QUEUES, Profile};
 
-/// The number of requeues that a channel passes on one by one. It leaves room for some acks.
+/// The number of requeues that a channel passes on one by one, and so in order. It is below the 32 commands in flight
+/// (`PIPELINED` in `acks.rs`), to leave room for some acks.
 pub(super) const SMALL_ROUND: usize = 24;
 
 /// The time after which the remaining requeues are sent at once. The engine waits no longer when a source closes.
@@ -20,9 +21,10 @@ pub(super) const LONGEST_REQUEUE: Duration = Duration::from_secs(4);
 pub(super) enum Round {
     /// Any number, because a classic queue puts each message back in its place.
     Unlimited,
-    /// A small round, and then any number of one consumer.
+    /// A small round, and then any number of one consumer, which become one list. For quorum queues from RabbitMQ 4.3
+    /// on.
     PerConsumer,
-    /// Only a small round, because the queue may reorder a long list.
+    /// Only a small round, because an older quorum queue may reorder a long list. Also for a queue of unknown type.
     Small,
 }
 
@@ -49,7 +51,8 @@ impl Round {
         }
     }
 
-    /// Returns the prefetch whose messages can return in time, if the number of rounds grows with it.
+    /// Returns the highest prefetch whose messages can return within `LONGEST_REQUEUE`, if a round takes
+    /// `round_time`. `None` if a round can have any size, so that the prefetch needs no limit.
     pub(super) fn highest_prefetch(self, round_time: Duration) -> Option<usize> {
         // A source can hold twice its prefetch for a while, and a round can be slower than the measured one.
         let rounds = (LONGEST_REQUEUE / 3).div_duration_f64(round_time) as usize;

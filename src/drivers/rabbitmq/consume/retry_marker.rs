@@ -2,6 +2,10 @@
 //!
 //! The marker is a small queue with one message, which records the retries that wait inside a process, for the next
 //! process. The new message is confirmed before the old ones are acked, so a crash cannot lose the record.
+//!
+//! Replicas share the marker without a lock. A message that one has taken is invisible to the others, so they can add a
+//! second message, or delete the queue as empty. A reader therefore takes all messages, and a writer expects the queue
+//! to vanish.
 
 use bytes::Bytes;
 use lapin::options::{BasicAckOptions, BasicGetOptions, QueueDeclareOptions, QueueDeleteOptions};
@@ -42,7 +46,7 @@ impl Client {
         let edited = edit(&texts).map(Message::new);
         if let Some(message) = &edited {
             match self.publisher().publish_copy(Target::Queue(marker), message).await {
-                // Another process has found the queue empty while this one held its message.
+                // Another process has deleted the queue as empty, while this one held its only message.
                 Err(error) if error.kind() == ErrorKind::Unroutable => {
                     declare(channel, marker).await?;
                     self.publisher().publish_copy(Target::Queue(marker), message).await?;
@@ -53,7 +57,8 @@ impl Client {
         if let Some(tag) = last_tag {
             channel.call(STORE, channel.basic_ack(tag, BasicAckOptions { multiple: true })).await?;
         }
-        // Another process may have published its record meanwhile.
+        // With nothing left to record, the marker is deleted, unless another process has published its record
+        // meanwhile.
         let if_empty = QueueDeleteOptions { if_empty: true, ..QueueDeleteOptions::default() };
         if edited.is_none()
             && let Err(error) = channel.call(STORE, channel.queue_delete(marker.into(), if_empty)).await

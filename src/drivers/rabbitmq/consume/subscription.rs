@@ -716,6 +716,9 @@ impl Subscription {
 
     /// Requeues the message that an anchor holds while the source is idle. Another consumer can then take it, and the
     /// broker's `consumer_timeout` starts again. A message that is near its delivery limit stays here.
+    ///
+    /// This requeue is not added to `own_returns`. So if the message comes back to this channel, it either has
+    /// `is_returned_by_other`, or is taken for another message that the source has requeued, which then gets that flag.
     fn requeue_anchored_message(&mut self) {
         if !self.is_anchored() || self.pushed.len() != 1 || self.pushed.has_overflow() {
             return;

@@ -43,6 +43,8 @@ impl<T> Entry<T> {
         if self.has_waiters() {
             return false;
         }
+        // `strong_count` is a relaxed load. The fence makes sure that the count below includes a waiter that has just
+        // left.
         fence(Ordering::Acquire);
         self.cell.get().is_none_or(|lane_channel| Arc::strong_count(lane_channel) == 1)
     }
@@ -79,7 +81,9 @@ impl<T> ChannelTable<T> {
         Self(HashMap::new())
     }
 
-    /// Counts a message for a lane, and returns its channel.
+    /// Counts a message for a lane, and returns its channel. A closed channel is replaced by an empty slot. While
+    /// earlier messages still hold the slot, this one gets it, too, even if the channel is open by now, or it would
+    /// overtake them.
     pub(super) fn enter(&mut self, lane: &Lane, is_open: impl FnOnce(&T) -> bool) -> Found<T> {
         if let Some(entry) = self.0.get_mut(lane) {
             entry.messages += 1;

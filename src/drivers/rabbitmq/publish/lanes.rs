@@ -6,6 +6,10 @@
 //!
 //! That connection is called *bulk*. A *window* limits the unconfirmed messages of a target: each message takes some of its
 //! *places* until the broker has confirmed it.
+//!
+//! The broker keeps no order between connections, so a queue changes its connection only while it has nothing
+//! unconfirmed. It keeps its window, in which only the weight of a message changes. A *lane* is the messages that share
+//! a channel.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,7 +44,7 @@ pub(in crate::drivers::rabbitmq) enum Lane {
 }
 
 impl Lane {
-    /// Returns the lane that other messages to the same target have.
+    /// Returns the lane without `Requests`, which tells the kind of its target.
     pub(super) fn of_target(&self) -> &Self {
         if let Self::Requests(lane) = self { lane } else { self }
     }
@@ -63,15 +67,23 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    /// Assigns the next message, which has `size` bytes. Calls `has_bulk` to learn if the connection for bulk is open,
-    /// with true if it would help.
+    /// Assigns the next message, which has `size` bytes. `has_bulk` returns true if the connection for bulk is open.
+    /// Its argument asks to open it for later messages.
+    ///
+    /// | the queue | condition | the message goes to |
+    /// |---|---|---|
+    /// | has the bulk connection | something is unconfirmed, or the connection is open | bulk |
+    /// | has it | otherwise | the shared connection, and the queue gives bulk up |
+    /// | does not have it | bulk is free and open, the window full, and the message lighter there | bulk, from now on |
+    /// | does not have it | otherwise | the shared connection |
     pub(super) fn assign(
         &mut self,
         lane: Lane,
         size: usize,
         has_bulk: impl FnOnce(bool) -> bool,
     ) -> Assignment {
-        // A queue leaves the connection only when nothing is unconfirmed, because later messages could overtake.
+        // True if no queue has messages on the connection for bulk. This must come before `window`, whose clone would
+        // make the owner look busy.
         let is_free = self.bulk.as_ref().and_then(|owner| self.windows.get(owner)).is_none_or(is_idle);
         let window = self.window(&lane);
         let units = |unit| u32::try_from(size / unit).unwrap_or(u32::MAX).max(1);
@@ -105,6 +117,7 @@ impl Lanes {
     }
 }
 
+/// Returns true if no message has a place in the window, and no publish holds it to wait for one.
 fn is_idle(window: &Arc<Window>) -> bool {
     Arc::strong_count(window) == 1 && window.is_empty()
 }

@@ -1,6 +1,15 @@
 //! Finds channels for publishing within the `channel_max` of a connection, and closes those that stay idle.
 //!
-//! Each lane (the messages to one target) has a channel. If the connection is full, a new lane takes over an idle one.
+//! Each *lane* (the messages to one target) has its own channel, because an error closes the channel with all its
+//! unconfirmed messages. A lane is *idle* while it has none. A new lane gets the first of these:
+//!
+//! 1. An idle channel, if there are many already (the *surplus*, see `channel_table.rs`).
+//! 2. A new channel.
+//! 3. Any idle channel, if the connection is full.
+//! 4. After `MAX_WAIT` without any, a channel on a new connection, so that stuck queues do not block healthy ones.
+//!
+//! `bulk` is a second connection for one busy queue (`lanes.rs`). A channel closes when its last clone is dropped.
+//! During a memory or disk alarm, a connection is *blocked*: the broker reads nothing from it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,9 +37,10 @@ const POLL: Duration = Duration::from_millis(1);
 /// The channel of a lane.
 pub(super) struct LaneChannel {
     pub(super) channel: Channel,
-    /// Only an exchange returns some messages and routes others.
+    /// Matches returned messages to their publishes. Only a lane of an exchange needs that, because it can route some
+    /// of its messages and return others.
     pub(super) returns: Option<Returns>,
-    /// Only a lane of requests has them.
+    /// The consumer of direct replies. Only a lane of requests has one.
     pub(super) replies: Option<Replies>,
 }
 
@@ -90,6 +100,7 @@ impl Pool {
                 break found;
             }
             let now = SystemClock.now();
+            // Leaves most of the publish timeout for connecting, and for the confirm.
             let max_wait = MAX_WAIT.min(connection.publish_timeout() / 3);
             if connection.is_blocked() {
                 // The alarm would block a further connection, too.

@@ -1,8 +1,22 @@
 //! Publishes messages over AMQP 0-9-1, and waits for the broker's confirms.
 //!
-//! Each [`Target`] has a [`Lane`]: a channel and a window of unconfirmed messages. A publish waits for room in the
-//! window, and for its channel, and then sends. Messages of one lane keep their order, unless they are [large](LARGE).
-//! A busy queue on a distant broker can move to a second connection, `bulk`, where its window is larger.
+//! RabbitMQ reports most errors by closing the channel, which fails all unconfirmed messages on it. It also stops
+//! reading from a connection that sends too many messages to a stuck queue. So each [`Target`] has a [`Lane`]: its own
+//! channel, and a *window* that limits its unconfirmed messages. A publish waits for a *place* in the window, and for
+//! its channel, and then sends. Messages of one lane keep their order, unless they are [large](LARGE). A busy queue on
+//! a distant broker can move to a second connection, `bulk`, where its window is larger.
+//!
+//! The broker confirms a message that no queue takes. Only if it is `mandatory` does the broker also return it:
+//!
+//! | lane | for | mandatory | a returned message belongs to |
+//! |---|---|---|---|
+//! | `Queue` | `Queue`, `Through` | yes | any publish, because all go to the same queue |
+//! | `Exchange` | `Exchange` | yes | the publish that `Returns` finds, because each key has its own route |
+//! | `Topic` | `Listeners`, `Topic` | no | |
+//! | `Replies` | a `Queue` that is a direct reply address | no | |
+//!
+//! A connection is *blocked* during a memory or disk *alarm*: the broker reads nothing from it until the alarm ends.
+//! The *restorer* (`restore.rs`) declares exchanges, queues and bindings again after a lost connection.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -46,7 +60,8 @@ const FAR: Duration = Duration::from_millis(5);
 const BULK_PAUSE: Duration = Duration::from_secs(30);
 
 /// A message of this size gets its own channel. If it exceeds the limit of the broker, the broker closes the channel,
-/// and other messages there would stay unconfirmed.
+/// and other messages there would stay unconfirmed. The broker keeps no order between channels, so `backend.rs` reports
+/// this size, and `publish_all` sends such a message alone.
 pub(in crate::drivers::rabbitmq) const LARGE: usize = 1_024 * 1_024;
 
 /// The highest `max_message_size` that RabbitMQ applies. The protocol does not reveal the actual setting.
@@ -56,8 +71,8 @@ const MAX_BODY: usize = 512 << 20;
 #[derive(Clone, Copy)]
 pub(in crate::drivers::rabbitmq) enum Target<'a> {
     Queue(&'a str),
-    /// An exchange that routes all messages for this `first_hop` to one queue, as on a delay path.
-    /// They share a lane, as those for a queue do.
+    /// An exchange that routes all messages for this `first_hop` to that one queue, such as the exchange before the
+    /// queues in which retries wait (`delay.rs`). They share the lane of that queue.
     Through {
         exchange: &'a str,
         key: &'a str,
@@ -73,7 +88,7 @@ pub(in crate::drivers::rabbitmq) enum Target<'a> {
         exchange: &'a str,
         key: &'a str,
     },
-    /// An exchange that may have no queues.
+    /// The exchange of `Broker::broadcast`, with an empty key. It may have no queues.
     Topic(&'a str),
 }
 
@@ -146,7 +161,8 @@ impl Publisher {
         self.send(target, target.lane()?, message, OnOutage::Wait, |_| {}).await
     }
 
-    /// Like [`publish`](Self::publish), for the copy that replaces a delivery.
+    /// Like [`publish`](Self::publish), for a message that replaces a delivery, such as a retry. It does not wait for a
+    /// lost connection: the outage may have requeued the original, which a late copy would duplicate.
     pub(in crate::drivers::rabbitmq) async fn publish_copy(
         &self,
         target: Target<'_>,
@@ -164,7 +180,8 @@ impl Publisher {
         let lane = Lane::Requests(Box::new(target.lane()?));
         let request = request.clone().with_reply_to(DIRECT_REPLY_TO);
         let (caller, reply) = oneshot::channel();
-        // The lane channel keeps the channel from being closed as idle.
+        // Keeps the call registered until the reply arrives. It also holds the channel, which the pool would otherwise
+        // close as idle after the confirm. A direct reply reaches only the channel of its request.
         let mut _waiting = None;
         let sent = pin!(self.send(target, lane, &request, OnOutage::Wait, |lane_channel| {
             let call = lane_channel.replies.as_ref().map(|replies| replies.calls.add(&request, (), caller));
@@ -207,7 +224,8 @@ impl Publisher {
         .map_err(name_target)?;
         let (route, properties) =
             ([exchange.into(), short("the routing key", key)?], properties(message, exchange)?);
-        // RabbitMQ 4.0 returns a mandatory direct reply, although it delivers it.
+        // Direct replies are not mandatory, because RabbitMQ 4.0 would return them although it delivers them. This must
+        // come before `assign`, which can turn the lane into `Bulk`.
         let mandatory = matches!(lane.of_target(), Lane::Queue(_) | Lane::Exchange(_));
         let Assignment { lane, window, weight } =
             self.lanes.lock().assign(lane, size, |helps| self.has_bulk(helps));
@@ -246,11 +264,15 @@ impl Publisher {
             }
         };
         let limit = self.connection.publish_timeout();
-        // A large message has no order, so the others need not wait until its own channel is open.
+        // Publishes with the same `line` wait for their channel in turn. A large message keeps no order, so it gets its
+        // own line, and the others need not wait until its channel is open.
         let line = if size >= LARGE { message.id() } else { "" };
         let is_connected = &|| self.connection_of(&lane).current().is_some();
         let published =
             window.publish(limit, weight, Route { line, is_connected, on_outage }, ready, send).await;
+        // `Disconnected` means that the message was not sent, and `Unconfirmed` that it was. If a whole window gets no
+        // confirm although there is no alarm, the node may be cut off from its cluster: it then keeps its clients, and
+        // its quorum queues confirm nothing.
         published.map_err(|error| match error.kind() {
             ErrorKind::Disconnected if self.is_blocked() => name_target(alarm("publish")),
             ErrorKind::Unconfirmed if !self.is_blocked() && window.is_silent(limit) => {
@@ -261,6 +283,7 @@ impl Publisher {
         })
     }
 
+    /// Moves a lane to another node, if its channel is still open, and the settings have another one.
     fn leave_silent_host(&self, lane: &Lane) {
         let lane_channel = self.pool.channels().get(lane);
         if let Some(lane_channel) = lane_channel
@@ -321,6 +344,8 @@ impl Publisher {
                 }
             }
         };
+        // The headers must fit into one frame, or the broker closes the whole connection. The limit is known only once
+        // connected.
         while let Some(open) = self.connection_of(lane).current() {
             let limit = open.frame_max();
             if headers > u64::from(limit) {
@@ -329,7 +354,8 @@ impl Publisher {
                      send smaller headers, or raise that setting"
                 )));
             }
-            // A blocked connection would send the message later, after the timeout.
+            // Waits for the end of an alarm. A message that is written to a blocked connection arrives when the alarm
+            // ends, perhaps long after its caller has got a timeout.
             if !open.is_blocked() {
                 break;
             }
@@ -345,13 +371,15 @@ impl Publisher {
 
     async fn open_channel(&self, lane: &Lane, purpose: Purpose) -> Result<Arc<LaneChannel>> {
         let channel = self.pool.channel(self.connection_of(lane), purpose).await?;
+        // A channel from another lane has confirms already. On a new one, this command also measures the round trip.
         if !channel.status().confirm() {
             let start = SystemClock.now();
             let selected = channel.confirm_select(ConfirmSelectOptions::default());
             channel.call("publish", selected).await?;
             self.is_far.store(SystemClock.now() - start >= FAR, Ordering::Relaxed);
         }
-        // An exchange that has only some of its bindings would confirm a message that other queues miss.
+        // After a lost connection, the restorer must finish with the target first. An exchange that has only some of
+        // its bindings would confirm a message that other queues miss.
         match lane.of_target() {
             Lane::Queue(name) | Lane::Bulk(name) => self.restorer.catch_up_on_queue(name.as_str()).await?,
             Lane::Exchange(name) | Lane::Topic(name) => {
@@ -386,6 +414,10 @@ impl Publisher {
 }
 
 /// Returns the reason for a message of `size` bytes that was not confirmed.
+///
+/// When the broker closes a channel, all its unconfirmed messages get the same error. So this keeps the broker's reason
+/// only if it must apply to this message. Otherwise, it returns `Disconnected`, which the window reports as
+/// `Unconfirmed`. Return no other kind unless the message was certainly not stored.
 fn explain(error: &lapin::Error, key: &str, size: usize) -> Error {
     // Topic permissions refuse a single key. Earlier messages of the channel can have arrived.
     let text = error.to_string();
@@ -415,7 +447,8 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    /// Sends the message. Holds its channel and its place in the window until the broker has confirmed it.
+    /// Sends the message. Holds its channel and its place in the window until the broker has confirmed it, even if the
+    /// caller has given up. That keeps the pool from passing the channel to another lane.
     async fn send(self, lane_channel: Arc<LaneChannel>, _place: Arc<Place>) -> lapin::Result<Confirmation> {
         let Some(returns) = &lane_channel.returns else { return self.send_on(&lane_channel.channel).await };
         let (key, id, channel) =

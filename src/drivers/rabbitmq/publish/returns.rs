@@ -1,8 +1,11 @@
 //! Assigns returned messages to their publishes.
 //!
-//! lapin attaches a returned message to the next confirmation of its channel, which can belong to an earlier publish.
+//! If no queue takes a mandatory message, the broker sends it back with `basic.return`, and then confirms it. The
+//! return has no sequence number, and lapin attaches it to the next confirmation of its channel, which can belong to an
+//! earlier publish. A lost message would then be reported as stored.
 //!
-//! So one task polls all publishes of a channel, and matches each `basic.return` by its routing key and its message id.
+//! So one task polls all publishes of a channel, takes the returned messages out of their confirmations, and matches
+//! each by its routing key and its message id.
 
 use std::future::poll_fn;
 use std::io;
@@ -59,7 +62,9 @@ impl Returns {
     }
 }
 
-/// Polls until a round finds nothing. So the result has each confirmation that came before one of the others.
+/// Takes the confirmed publishes out of `open`. Polls until a round finds nothing, because confirmations arrive
+/// meanwhile. Otherwise, the result could have a publish, and lack the earlier confirmation that carries its returned
+/// message.
 fn take_confirmed(open: &mut Vec<Publish>, context: &mut Context<'_>) -> Vec<(Publish, Outcome)> {
     let mut confirmed = Vec::new();
     loop {

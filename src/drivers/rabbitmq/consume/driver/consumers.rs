@@ -1,8 +1,18 @@
 //! Opens and closes the channel of a source, and starts and cancels its consumers.
 //!
-//! `prefetch.rs` decides when, and holds the driver's `changing` lock meanwhile. An *anchor* is a consumer with a
-//! prefetch of 1 and the lowest priority (`i32::MIN`), which keeps the broker from deleting an auto-delete or expiring
-//! queue.
+//! `prefetch.rs` decides when, and holds the driver's `changing` lock meanwhile. The prefetch of an AMQP consumer
+//! cannot change, so consumers are replaced often. Here, `subscribe` means to start one, and has nothing to do with
+//! `Broker::subscribe`, whose sources have `Access::Subscribed`.
+//!
+//! - An *anchor* is a consumer with a prefetch of 1 and the lowest priority (`i32::MIN`), which keeps the broker from
+//!   deleting an auto-delete or expiring queue. On such a queue, each consumer starts before the one that it replaces
+//!   ends.
+//! - *Pushed* messages have arrived, and wait for the engine. The *credit* is how many more the broker may push. Each
+//!   ack adds one, so *withholding* acks stops the deliveries without a cancel.
+//! - The *planner* chooses the prefetch, and must be told the limit of the consumer that remains after each change.
+//! - The *profile* is the queue's type and arguments, and the broker's version.
+//! - The *restorer* (`restore.rs`) declares the program's queues and bindings again after they were lost.
+//! - A *fixed* consumer (the modes `Fixed` and `Keyed`) must stay active, as on a queue with a single active consumer.
 
 use std::time::Duration;
 
@@ -24,14 +34,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::source::Destination;
 
-/// The time for which a queue can have messages, and not use the credit of its consumer.
+/// The longest wait for a dead-letter queue to use the credit of its consumer, or to become empty, before a cancel.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The room that a consumer tag has before its number: the 255 bytes of AMQP, minus a dash and ten digits.
 const LONGEST_START: usize = 244;
 
 impl RabbitDriver {
-    /// Opens a channel without consumers.
+    /// Opens a channel without consumers, and closes the previous one.
     pub(super) async fn open(&self, mode: ConsumerMode) -> Result<()> {
         if let Access::Subscribed(topic) = &self.access {
             Box::pin(topic.prepare(&self.client)).await.map_err(|error| self.explain(error))?;
@@ -46,6 +56,7 @@ impl RabbitDriver {
                 setup.profile.safe_requeues()
             },
             dead_letter_limit: setup.profile.dead_letter_limit(),
+            // A dead-letter queue is its own destination for dead letters.
             has_dead_letters: setup.dead_letters.queue == self.queue,
             may_count_deliveries: setup.profile.is_other_product,
             sees_arguments: setup.profile.declaration.is_some(),
@@ -109,6 +120,7 @@ impl RabbitDriver {
             }
             self.explain(error)
         })?;
+        // The queue may have been deleted and created again, and has then lost its bindings.
         if self.state().note_consumer() {
             self.client.restorer().rebind(&self.queue);
         }
@@ -124,7 +136,11 @@ impl RabbitDriver {
         consumer_tag(self.options.consumer_tag.as_deref(), state.handler_name.as_deref(), number)
     }
 
-    /// Adds the queue to an error, and notes a missing queue. Makes the error transient, except during the first `claim`.
+    /// Adds the queue to an error. After `NotFound`, notes that the queue may be replaced, and prefers the restorer's
+    /// reason why it could not declare the queue.
+    ///
+    /// Makes the error transient, so that the engine keeps trying: the queue or the permission may come back. Only the
+    /// first `claim` keeps a permanent error, because its caller waits for the result.
     pub(super) fn explain(&self, mut error: Error) -> Error {
         if error.kind() == ErrorKind::NotFound {
             self.state().note_missing_queue();
@@ -149,7 +165,8 @@ impl RabbitDriver {
         channel.basic_consume((&*self.queue()).into(), tag, options, arguments).await
     }
 
-    /// Ends all consumers but one that `stays`, with this `limit`. Waits for the messages that are in transit.
+    /// Ends all consumers but one that `stays`, and waits for the messages that are in transit. `limit` is the prefetch
+    /// of the one that stays, for the planner. It is 0 for an anchor, or if none stays.
     pub(super) async fn cancel_except(&self, stays: Option<&ShortString>, limit: usize) -> Result<()> {
         let has_withheld_acks = stays.is_none() && Box::pin(self.await_dead_letters_in_flight()).await?;
         let (tags, channel) = self.on_open(|open| {
@@ -172,9 +189,11 @@ impl RabbitDriver {
         })
     }
 
-    /// Withholds the acks of a dead-letter queue until no letter is in transit. Returns false for any other queue.
+    /// On a dead-letter queue that may be a quorum queue, withholds acks until no letter is in transit. Returns true if
+    /// it has, and the caller must resume them.
     ///
-    /// The broker returns a delivery that crosses a cancel, and so drops a letter that has exceeded a delivery limit.
+    /// Such a queue takes back a delivery that is in transit when its consumer is cancelled. From RabbitMQ 4.3 on, a
+    /// letter that was dead-lettered at a delivery limit keeps its count, so a limit on this queue would then drop it.
     async fn await_dead_letters_in_flight(&self) -> Result<bool> {
         let is_quorum = self.setup().profile.kind != Kind::Classic;
         let channel = self.on_open(|open| {
@@ -192,9 +211,14 @@ impl RabbitDriver {
         Ok(true)
     }
 
-    /// Closes the channel, and deletes an exclusive queue.
+    /// Closes the channel, and deletes an exclusive queue. The steps must keep this order:
     ///
-    /// First requeues the pushed messages where closing the channel would count against them as a failed delivery.
+    /// 1. Requeues the pushed messages where closing would count against them: on a quorum queue as a failed delivery,
+    ///    and on a classic one as a crash of a message that is suspected already. This step may fail or time out.
+    /// 2. Empties the slot, so that later settlements are `Stale`, and sends the remaining acks.
+    /// 3. Deletes an exclusive queue, which needs an open channel of its connection.
+    /// 4. Closes the channel, at which the broker requeues whatever is still unsettled.
+    /// 5. Logs the messages that this has taken over their delivery limit.
     pub(super) async fn end(&self) -> Result<()> {
         self.stop_watchdog();
         let exclusive = !matches!(self.access, Access::Shared);
@@ -216,7 +240,8 @@ impl RabbitDriver {
         // If the broker has ended the subscription, it may have taken the messages back already.
         let holds_messages = !subscription.has_ended();
         if holds_messages {
-            // Closing the channel ends the consumers, which is no timeout.
+            // This sends nothing. It marks the consumers, or their end with the channel would be taken for a cancel by
+            // the broker, and logged as a timeout.
             subscription.cancel(None);
         }
         let channel = &subscription.channel;
@@ -249,7 +274,13 @@ impl RabbitDriver {
         self.requeue_pushed(0).await
     }
 
-    /// Requeues pushed messages, for which closing would count as a failure. Waits until the queue has all settlements.
+    /// Prepares a quorum queue for the closing of the channel, which counts as a failed delivery for each unsettled
+    /// message.
+    ///
+    /// Usually, it cancels the consumer and requeues the pushed messages. But after a cancel, the next single active
+    /// consumer would overtake them, so the planner may prefer to leave them to the closing. Either way, it may then
+    /// have to wait for the queue, because the broker forgets the settlements that a closing channel has not passed on
+    /// yet.
     async fn leave_quorum_queue(&self) -> Result<()> {
         let (channel, mode) = self.on_open(|open| {
             open.resume_acks();

@@ -1,6 +1,12 @@
-//! Publishes the copy that replaces a delivery: a retry, a requeue that must not count, or a dead letter.
+//! Publishes the *copy* that replaces a delivery: a retry, a requeue that must not count, or a dead letter. RabbitMQ
+//! can neither delay nor change a delivery, so each of these is a new message.
 //!
 //! The original is acked only after the broker has confirmed its copy. If the copy fails, the original stays unsettled.
+//! After `Refused`, a retry waits in this process instead.
+//!
+//! A *wait queue* has a TTL and no consumer, and passes each expired message on. The *delay path* (`delay.rs`) is the
+//! chain of wait queues and exchanges for one delay. It ends in an exchange that is bound to the source's queue, and
+//! keeps the routing key of a message.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +33,8 @@ const REFUSAL_TIME: Duration = Duration::from_secs(20);
 /// The interval at which an unconfirmed copy checks for a memory or disk alarm.
 const ALARM_POLL: Duration = Duration::from_millis(250);
 
-/// The recent refusals, one for each permission that copies need, and the last check of the dead-letter queue.
+/// The recent refusals, and the last check of the dead-letter queue. RabbitMQ grants permissions for each exchange, and
+/// all direct publishes to queues use the default one. So there is one `Refusal` for each permission that copies need.
 #[derive(Default)]
 pub(super) struct Copies {
     publishing_to_queues: Refusal,
@@ -37,7 +44,8 @@ pub(super) struct Copies {
     dead_letter_queue: LastSeen,
 }
 
-/// The last refusal of a command, and the time until which it stands. Each refusal costs a channel.
+/// The last refusal of a command, and the time until which it stands. The broker closes a channel and logs an error for
+/// each refusal, which must not happen for every message.
 #[derive(Default)]
 struct Refusal(Mutex<Option<(Instant, Error)>>);
 
@@ -60,7 +68,8 @@ impl Refusal {
     }
 }
 
-/// The connection of the source works, so a retry can wait in the process. A requeue would skip its delay.
+/// Turns the error of a publishing connection that exceeds the broker's limit into `Refused`. The connection of the
+/// source still works, so the retry can wait in the process. As an outage, it would be requeued, and skip its delay.
 fn refuse_at_connection_limit(error: Error) -> Error {
     if is_at_connection_limit(&error) {
         Error::new(ErrorKind::Refused, "settle").with_source(error)
@@ -71,7 +80,11 @@ fn refuse_at_connection_limit(error: Error) -> Error {
 
 impl RabbitDriver {
     /// Replaces a delivery with a copy that joins the end of its queue after a delay.
+    ///
+    /// Even without a delay, a message with a routing key of its own takes the delay path. The default exchange would
+    /// replace that key with the name of the queue, and the queue's dead-letter exchange might then not route it.
     pub(super) async fn return_copy(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
+        // If the channel is lost, the broker has requeued the original, and a copy would duplicate it.
         self.with(token, |_| ())?;
         let queue = &*self.queue();
         if delay.is_zero() && !DelayPath::is_needed(queue, copy) {
@@ -79,7 +92,8 @@ impl RabbitDriver {
             return self.ack_original(token);
         }
         let group = match self.is_temporary() {
-            // If a node is down, the wait queues of an earlier connection may be, too.
+            // These wait queues expire, because nobody would delete them. Each channel has its own, since those of an
+            // earlier one may be on a node that is down.
             true => Group::Temporary(token.generation),
             false => group_for(copy, self.client.consuming().version()),
         };
@@ -108,7 +122,8 @@ impl RabbitDriver {
         let commands = self.client.commands(&self.queue);
         let bound = match self.access {
             Access::Claimed => Box::pin(DelayPathBuilder::claim(&self.queue, commands)).await,
-            // The tools read dead letters with few permissions.
+            // Not for a dead-letter queue: the tools that read it often may not bind, and the broker would log each
+            // refusal.
             Access::Shared if self.options.dead_letters_of(&self.queue) != self.queue => {
                 Box::pin(DelayPathBuilder::rebind(&self.queue, commands)).await
             }
@@ -143,7 +158,11 @@ impl RabbitDriver {
         })
     }
 
-    /// Publishes a dead letter to a queue. Creates a missing queue, unless it belongs to another program.
+    /// Publishes a dead letter to a queue. Creates a missing queue, unless the program has named it (`is_chosen`), or
+    /// it is the source's own.
+    ///
+    /// A successful check that the queue exists is trusted for a while. `Unroutable` shows that it was deleted since,
+    /// so the check and the publish are repeated once.
     pub(super) async fn store(&self, queue: &str, copy: &Message) -> Result<()> {
         if queue == self.queue() || self.setup().dead_letters.is_chosen {
             return self.publish_copy(Target::Queue(queue), copy).await;
@@ -190,6 +209,9 @@ impl RabbitDriver {
     }
 
     /// Waits for another replica that creates the dead-letter queue, or else creates a missing one.
+    ///
+    /// RabbitMQ shows a new quorum queue before it has started, and deletes it again, with confirmed messages, if the
+    /// start fails. So its creator holds a lock (`restore/lock.rs`), and the queue is looked up only under that lock.
     async fn ensure_exists(&self, queue: &str) -> Result<()> {
         let mut session = self.client.session("dead-letter");
         session.lock(Via::Consuming, queue).await?;

@@ -1,12 +1,20 @@
-//! Counts crashes in a classic queue, which has only the flag `redelivered`.
+//! Counts crashes in a classic queue, so that a poison message, which kills each process that handles it, is
+//! dead-lettered in the end.
 //!
-//! A copy with a higher count replaces a redelivered message, and joins the end of the queue. From 10 crashes on, a requeue
-//! is a copy, too, so that only a crash or a lost channel sets the flag. A source that has lost a channel counts nothing.
+//! A classic queue counts no deliveries, and has only the flag `redelivered`. So the count is a header
+//! (`unsettled_deliveries`), and to raise it, the source publishes a *copy* and acks the original. The copy joins the
+//! end of the queue. A *suspect* is a redelivered message against which a crash is counted.
 //!
-//! Each deploy sets the flag as well, and must not reorder the queue. So a first count needs the evidence of a
-//! [`CrashMarker`].
+//! A crash is not the only cause of that flag, and the others must neither count nor reorder the queue:
 //!
-//! A *suspect* is a redelivered message against which a crash is counted.
+//! | cause | how it is told from a crash |
+//! |---|---|
+//! | a requeue by this source | `requeue_and_expect` keeps `is_returned_by_other` from being set |
+//! | a channel that this source has lost | only the first channel of a source counts anything |
+//! | a deploy, or a requeue by another process | a first count needs the evidence of a [`CrashMarker`] |
+//!
+//! Raising an existing count needs no evidence, so a low count can be too high. From 10 on (`Message::SUSPICIOUS`), a
+//! message is handled alone, and its requeue is a copy, too, so that only a crash or a lost channel sets its flag.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -39,12 +47,14 @@ use crate::source::Risk;
 /// The time for which a source keeps the marker after its last redelivered message. Further ones may follow.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// The number of redelivered messages without a count that one source suspects: after a crash, and without a marker. A
-/// poison message behind them is nearer to the front after the next crash.
+/// The number of redelivered messages without a count that one source suspects if the marker shows a crash. Each
+/// becomes a copy at the end of the queue, so a poison message behind them is nearer to the front after the next crash.
 const SUSPECTS_AFTER_CRASH: usize = 100;
+/// The same if the marker cannot be used. It is low, because it also applies after each deploy. The manual states it.
 const SUSPECTS_WITHOUT_MARKER: usize = 8;
 
-/// The time after which the broker deletes an abandoned marker. It outlasts the pause before a restart.
+/// The time after which the broker deletes an abandoned marker. It outlasts the pause before a restart. It cannot
+/// change, because the broker refuses to declare a queue again with other arguments.
 const EXPIRY_MILLIS: i64 = 3_600_000;
 
 /// The time in which another source consumes a marker that it has just created, or deletes one that it has left.
@@ -59,6 +69,7 @@ const OPERATION: &str = "check for a crash";
 pub(super) struct CrashCounter {
     /// True once a consumer or a stream reads the source. Tools leave messages as they are.
     pub(super) is_wanted: AtomicBool,
+    /// Held across calls of the broker, and taken before the driver's `changing` lock.
     state: Mutex<CrashState>,
 }
 
@@ -66,7 +77,13 @@ pub(super) struct CrashCounter {
 struct CrashState {
     /// The generation of the first channel that has delivered a message.
     first_channel: Option<u64>,
-    /// How many more messages without a count may become suspects. `None` until the marker is read.
+    /// How many more messages without a count may become suspects. With `marked`, it has these states:
+    ///
+    /// | `suspects_left` | `marked` | state |
+    /// |---|---|---|
+    /// | `None` | `None` | the marker was not needed yet, or was left. The next such message takes it |
+    /// | `Some` | `Some` | the source consumes the marker. The number starts at 0 unless that was abandoned |
+    /// | `Some` | `None` | taking it has failed, and is not tried again |
     suspects_left: Option<usize>,
     marked: Option<Marked>,
     /// True once a redelivered message has arrived.
@@ -101,6 +118,8 @@ impl RabbitDriver {
         Box::pin(self.replace_suspects(fetched, &mut state)).await
     }
 
+    /// Returns true for a classic queue that handlers read. An exclusive queue does not survive a crash, and the
+    /// messages of a dead-letter queue stay as they are.
     pub(super) fn counts_crashes(&self) -> bool {
         let setup = self.setup();
         setup.profile.kind == Kind::Classic
@@ -240,16 +259,18 @@ impl CrashState {
             }
             (0, _) => false,
             (..Message::SUSPICIOUS, _) => true,
-            // An anchor holds a later message while a suspect runs alone.
+            // Such a message runs alone, so in the mode `Free`, the crashed process held no other. In other modes, a
+            // consumer stays subscribed, and holds later messages meanwhile. Only the first redelivered one has run.
             _ => mode == ConsumerMode::Free || is_first,
         }
     }
 }
 
-/// A consumer of an empty queue that shows whether a process has crashed while it held redelivered messages.
+/// A consumer of the empty queue `<queue>.wait.redelivered`, the *marker*, which shows whether a process has crashed
+/// while it held redelivered messages.
 ///
 /// Each source with such messages consumes the marker, and the last one deletes it. So only a crash or a lost
-/// connection leaves it without a consumer.
+/// connection leaves it without a consumer, or *abandoned*. A poison message therefore counts from its second crash on.
 struct CrashMarker {
     name: ShortString,
     channel: Channel,

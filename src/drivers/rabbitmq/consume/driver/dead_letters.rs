@@ -1,8 +1,16 @@
 //! Publishes dead letters: to a queue, or through the dead-letter exchange of their queue.
 //!
 //! The broker deletes a rejected message if its exchange leads nowhere, and AMQP shows neither policies nor bindings.
-//! So dead letters are published, with a confirm. They are [rejected](RabbitDriver::reject_letter) only if the source
-//! has `native_dead_letters`, and its user may not publish them.
+//! So a dead letter (a *letter*) is published with a confirm, and the original is acked afterwards. The source tries in
+//! turn:
+//!
+//! 1. The queue's dead-letter exchange, if the *plan* has a route for the letter. The `DeadLetterPlan` combines the
+//!    source's options with the queue's arguments and the program's topology, which is in the *record* of the restorer.
+//! 2. The plan's queue: the one that the program has named (`is_chosen`), or else `<queue>.dlq`.
+//! 3. A [rejection](RabbitDriver::reject_letter), only with `native_dead_letters` (`is_native`), and only if the user
+//!    may not publish the letter.
+//!
+//! If all fail, the original stays unsettled, and the engine tries again later.
 
 use std::time::Duration;
 
@@ -92,15 +100,18 @@ fn unknown_destination(operation: &'static str) -> Error {
     Error::new(ErrorKind::Invalid, operation).with_message(text)
 }
 
+/// Returns true if the destination is missing or forbidden, so that trying it again at once would not help.
 fn is_out_of_reach(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unroutable) || lacks_permission(error)
 }
 
 impl RabbitDriver {
     /// Marks the dead letters that have come back by themselves, through bindings or policies that no topology shows.
+    /// If such a message fails again, it skips the exchange, or it would circle for ever.
     ///
-    /// A dead letter starts at attempt 1 and without `x-death`, which the delay queue of a retry loop adds. A letter that an
-    /// operator has published again has neither that header nor the route of the exchange.
+    /// A letter is published at attempt 1 and without `x-death`. So one of this queue has come back by itself if it
+    /// arrives from the dead-letter exchange, or with the `x-death` that the delay queue of a retry loop adds. A letter
+    /// that an operator has published again has neither.
     pub(super) fn mark_returned_letters(&self, fetched: &mut [(Message, Token)]) {
         let setup = self.setup();
         let Some(exchange) = setup.dead_letters.exchange() else { return };
@@ -114,13 +125,15 @@ impl RabbitDriver {
         }
     }
 
-    /// Moves a dead letter, and makes it smaller until its headers fit into a frame.
+    /// Publishes a dead letter, and acks the original. AMQP cannot split headers over frames, and the cause adds to
+    /// them. So after `Invalid`, the letter is made smaller until it fits.
     pub(super) async fn dead_letter(&self, token: &Token, letter: Message) -> Result<()> {
         let plan = &self.setup().dead_letters;
         let mut headers = letter.headers().clone();
         let has_returned = headers.remove(RETURNED).is_some();
         let mut letter = letter.with_headers(headers).with_attempt(1).with_unsettled_deliveries(0);
         loop {
+            // If the channel is lost, the broker has requeued the original, and a letter would duplicate it.
             self.with(token, |_| ())?;
             let route = self.client.restorer().with_record(|record| plan.route(&letter, record));
             match Box::pin(self.publish_letter(plan, route.filter(|_| !has_returned), &letter)).await {
@@ -150,17 +163,20 @@ impl RabbitDriver {
             }
             None => None,
         };
+        // Remembers where the letter has gone, for the log.
         plan.note(letter, matches!(routed, Some(Ok(()))));
         let obstacle = match routed {
             None => None,
-            // A full queue behind the exchange leaves the outcome unknown. A duplicate is better than another call.
+            // `Unconfirmed` can mean that one of several queues behind the exchange is full, and the others have the
+            // letter. A duplicate letter is better than running the handler again.
             Some(Err(error)) if is_out_of_reach(&error) || error.kind() == ErrorKind::Unconfirmed => {
                 Some(error)
             }
             Some(published) => return published,
         };
         self.store(&plan.queue, letter).await?;
-        // A user who may not write to the exchange names the queue behind it.
+        // No warning if the user may not write to the exchange, and the program has named a queue. That is the
+        // documented setup for such a user.
         if let Some(error) = obstacle.filter(|error| !(plan.is_chosen && lacks_permission(error))) {
             self.exchange_warning.call_once(|| {
                 tracing::warn!(
@@ -191,10 +207,11 @@ impl RabbitDriver {
         Some(letter.clone().with_headers(headers))
     }
 
-    /// Rejects a dead letter. Returns the `refusal` of its copy instead if it might not arrive.
+    /// Rejects a dead letter, so that the broker routes it. Returns the `refusal` of its publish instead if it might
+    /// not arrive.
     ///
     /// The broker confirms no rejection, and drops a message that it cannot route. So the first one must be seen to
-    /// arrive.
+    /// arrive. Concurrent letters wait for that result, which holds until the queue is replaced.
     async fn reject_letter(
         &self,
         plan: &DeadLetterPlan,
@@ -203,7 +220,8 @@ impl RabbitDriver {
         refusal: Error,
     ) -> Result<()> {
         let setup = self.setup();
-        // The broker would route a rerouted message by the name of its queue, for which there may be no binding.
+        // A copy that came through the default exchange has the name of the queue as its routing key. Unless the queue
+        // sets a dead-letter key, the broker would route it by that name, for which there may be no binding.
         if token.is_rerouted && setup.profile.text(DEAD_LETTER_KEY).is_none() {
             return Err(refusal);
         }
@@ -216,10 +234,18 @@ impl RabbitDriver {
             return Err(refusal);
         }
         plan.note(letter, true);
+        // `reject_first` has rejected the first letter already.
         if is_first { Ok(()) } else { self.with(token, |open| open.reject(token.tag)) }
     }
 
-    /// Rejects a message if its arrival can be checked. Returns true if further messages may be rejected.
+    /// Rejects a message, and watches whether `queue` grows. Returns true if further messages may be rejected.
+    ///
+    /// | `queue` | this message | result |
+    /// |---|---|---|
+    /// | cannot be counted | is not rejected | false |
+    /// | grows | has arrived | true |
+    /// | does not grow, and has consumers | may be lost, or was consumed at once | true |
+    /// | does not grow, and has none | is probably lost | false |
     async fn reject_first(&self, queue: &str, token: &Token, letter: &Message) -> Result<bool> {
         let before = match self.client.count("settle", queue).await {
             Err(error) if is_out_of_reach(&error) => return Ok(false),

@@ -2,6 +2,10 @@
 //!
 //! A keyed queue is a quorum queue with a single active consumer, which handles the messages of each key in order. A
 //! user who may not configure the queue cannot see its arguments, so several warnings rest on indirect signs.
+//!
+//! The queue's *profile* has its type, the broker's version, and in `declaration` its arguments, unless they are
+//! hidden. For such a user, `create_keyed_queue` also declares a *marker*, an unused exchange whose existence says that
+//! the queue is keyed. An *obstacle* is a visible setting that rules out a keyed queue.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -75,7 +79,11 @@ impl RabbitDriver {
         if self.is_keyed(&self.setup().profile) { ConsumerMode::Keyed } else { ConsumerMode::Fixed }
     }
 
+    /// Tells the engine what limits a retry that waits in this process, unsettled: the broker's `consumer_timeout`, and
+    /// the queue's delivery limit. The delivery limit of a keyed queue is out of reach.
     pub(super) fn retry_limits(&self, profile: &Profile) -> RetryLimits {
+        // A queue from `create_keyed_queue` has an `x-consumer-timeout` of ten years, which RabbitMQ reads from 3.12
+        // on. From 4.3 on, a single active consumer of any quorum queue asks for that timeout itself.
         let has_long_timeout = match self.is_keyed(profile) {
             true => profile.is_since([3, 12, 0]),
             false => {
@@ -89,6 +97,7 @@ impl RabbitDriver {
         }
     }
 
+    /// Warns if the queue is no longer keyed, or has become so. A source decides that only when it opens.
     pub(super) fn check_keys(&self, findings: &mut Findings) {
         let profile = &self.setup().profile;
         match profile.obstacle_to_keys() {
@@ -101,7 +110,8 @@ impl RabbitDriver {
         }
     }
 
-    /// Warns once if a user who cannot see the arguments finds that all consumers get messages.
+    /// Warns once if a queue that should be keyed has no single active consumer. For a user who cannot see the
+    /// arguments, the sign is a `basic.get` that succeeds, because such a queue refuses it.
     pub(super) fn warn_about_shared_queue(&self) {
         if self.keys.are_expected {
             let text = not_keyed("has no single active consumer");
@@ -111,7 +121,10 @@ impl RabbitDriver {
         }
     }
 
-    /// Warns once if a consumer or a stream gets keys from a queue that may be keyed. A tool needs no order.
+    /// Warns once if messages with keys come from a queue that may be keyed, while nothing keeps their order.
+    ///
+    /// This has nothing to do with crashes: `crashes.is_wanted` is true if a `QueueConsumer` or a stream reads the
+    /// source, and false for a tool such as `windlass move`, which needs no order.
     pub(super) fn warn_about_hidden_keys(&self, fetched: &[(Message, Token)]) {
         if self.keys.may_be_hidden.load(Relaxed)
             && self.crashes.is_wanted.load(Relaxed)
@@ -126,7 +139,8 @@ impl RabbitDriver {
         }
     }
 
-    /// Warns at a stop that could use up a delivery limit which this user cannot see.
+    /// Warns at a stop that could use up a delivery limit which this user cannot see. A keyed source stops by closing
+    /// its channel, and the broker counts that as a failed delivery for each unsettled message.
     pub(super) fn warn_about_hidden_limit(&self) {
         let setup = self.setup();
         let failures =
@@ -141,7 +155,8 @@ impl RabbitDriver {
         }
     }
 
-    /// Warns once if other publishers use several priorities.
+    /// Warns once if messages with keys have different priorities. A quorum queue sorts by them, and so reorders a key.
+    /// windlass refuses to publish such messages, but other publishers may.
     pub(super) fn warn_about_priorities(&self, fetched: &[(Message, Token)]) {
         if !self.keys.are_expected {
             return;

@@ -1,7 +1,14 @@
 //! Settles deliveries: with an ack, a requeue, or a copy and an ack.
 //!
-//! RabbitMQ can neither delay nor change a delivery. So a retry or a dead letter is published as a copy, and the
-//! original is acked only after the confirm. A crash in between duplicates the message, and never loses it.
+//! RabbitMQ can neither delay nor change a delivery. So a retry or a dead letter is published as a new message, its
+//! *copy*, and the original is acked only after the confirm. A crash in between duplicates the message, and never loses
+//! it.
+//!
+//! A quorum queue counts the deliveries of each message, and drops or dead-letters it at its *delivery limit*. Before
+//! RabbitMQ 4.3, each requeue counts. A copy starts that count again, but joins the end of the queue.
+//!
+//! `self.with` runs a closure on the channel of a delivery, and returns `Stale` if that is lost or the delivery is
+//! settled. The *profile* is the queue's type and arguments, and the broker's version.
 
 use std::time::Duration;
 
@@ -24,6 +31,8 @@ impl RabbitDriver {
     /// Returns one result for each entry, in their order. `Stale` means that the delivery is settled already, or its
     /// channel is lost.
     pub(super) async fn settle_batch(&self, batch: &[(Token, Action)]) -> Vec<Result<()>> {
+        // For the broker's statistics, a retry looks like a success. An empty marker queue tells the CLI if all
+        // messages fail.
         if matches!(self.access, Access::Shared) && self.failing.is_due(batch, SystemClock.now()) {
             Box::pin(self.failing.declare(&self.client, &self.queue)).await;
         }
@@ -31,7 +40,8 @@ impl RabbitDriver {
             return self.ack(batch.iter().map(|(token, _)| token));
         }
         let requeues = batch.iter().any(|(_, action)| matches!(action, Action::Requeue));
-        // Rounds wait for the queue to grow, which it does only if no consumer takes the requeued messages again.
+        // `settle_in_order` waits for the queue to grow, which it does only if no consumer takes the requeued messages
+        // again.
         let keeps_order =
             self.lock().open().is_some_and(|open| open.planner.keeps_order() && open.consumers() == 0);
         if requeues && keeps_order { self.settle_in_order(batch).await } else { self.settle_all(batch).await }
@@ -61,12 +71,14 @@ impl RabbitDriver {
         join_all(batch.iter().map(|(token, action)| self.settle_one(token, action))).await
     }
 
-    /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues). Requeues have no reply, so each round
-    /// waits until the queue has grown by the last one.
+    /// Settles a batch in [rounds](crate::drivers::rabbitmq::consume::requeues), because a channel reorders requeues to
+    /// a quorum queue if it gets too many at once. Requeues have no reply, so each round waits until the queue has
+    /// grown by the last one. If that fails or takes too long, the rest is sent at once, with a warning.
     async fn settle_in_order(&self, mut batch: &[(Token, Action)]) -> Vec<Result<()>> {
         let round = Round::of(&self.setup().profile);
         let end = after(SystemClock.now(), LONGEST_REQUEUE);
         let mut results = Vec::new();
+        // The current length of the queue.
         let mut length = self.grown_by(0, 0).await;
         while let Some(before) = length.filter(|_| !batch.is_empty() && SystemClock.now() < end) {
             let part;
@@ -108,17 +120,28 @@ impl RabbitDriver {
         }
     }
 
-    /// Requeues a delivery with `basic.nack`, unless that would do harm. The message then stays in this process for the
-    /// next fetch (to keep the order), or a copy replaces it (to stay below the delivery limit).
+    /// Requeues a delivery with `basic.nack`, unless that would do harm. `token.kept` has the message wherever it
+    /// might. The first row that applies decides:
+    ///
+    /// | case | action |
+    /// |---|---|
+    /// | the consumer is *fixed*: it must keep the order, as a single active one | `restore` |
+    /// | the message has returned too often, and its copy succeeds | the copy replaces it |
+    /// | that copy fails, and the queue may have a delivery limit | `restore` |
+    /// | otherwise | `basic.nack` |
+    ///
+    /// `restore` keeps the message in this process, unsettled, for the next fetch.
     async fn requeue(&self, token: &Token) -> Result<()> {
         if let Some(message) = &token.kept {
             let (rules, mode) = self.with(token, |open| (open.rules, open.planner.mode()))?;
             if mode.is_fixed() {
                 return self.with(token, |open| open.restore(message, token));
             }
-            // A copy would erase the sign of a crash that is not counted yet.
+            // On a classic queue, `redelivered` is the only sign of a crash (`crashes.rs`). This message has that flag,
+            // and the crash is not counted yet. A copy would arrive without it, so the message gets a nack.
             let keeps_flag = token.is_returned_by_other && self.counts_crashes();
             if is_requeued_as_copy(message, rules.safe_requeues) && !keeps_flag {
+                // The copy keeps the counts, for this queue only, and the identity of a message that had no id.
                 let copy = counted_for(message, &self.queue).with_id_origin();
                 match self.return_copy(token, &copy, Duration::ZERO).await {
                     Ok(()) => return Ok(()),
@@ -144,6 +167,7 @@ impl RabbitDriver {
     /// Replaces a delivery with a delayed copy. Dead-letters it if no copy can ever be published (`Invalid`). After
     /// `Refused`, the delivery stays unsettled, and the retry waits in this process.
     async fn retry(&self, token: &Token, copy: &Message, delay: Duration) -> Result<()> {
+        // The handler has returned, so the message has not crashed the process, and its crash count starts again.
         let copy = copy.clone().with_unsettled_deliveries(0);
         match self.return_copy(token, &counted_for(&copy, &self.queue), delay).await {
             Err(error) if error.kind() == ErrorKind::Invalid => {

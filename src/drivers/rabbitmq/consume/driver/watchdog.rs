@@ -1,9 +1,18 @@
 //! Notices that a quorum queue has lost its majority, and leaves a node that is cut off from its cluster.
 //!
-//! A node without the majority keeps its clients, and reports the last numbers that it knows. So its queues look empty.
+//! A node without the majority keeps its clients, and reports the last numbers that it knows, so its queues look empty.
+//! When a consumer has been idle for a while, a task therefore sends a *probe*: a `basic.get` on a separate connection,
+//! which only a majority can answer.
 //!
-//! So when a consumer has been idle for a while, a task probes the queue on its node, and after a failure on the other
-//! nodes.
+//! | own node | other nodes | own node again | result |
+//! |---|---|---|---|
+//! | answers, or the probe is inconclusive | not asked | not asked | nothing |
+//! | silent | any | answers, or the consumer's progress has changed | nothing |
+//! | silent | one answers | no answer | the source moves to another node |
+//! | silent | none answers | no answer | `is_silent`: fetches that find no message fail |
+//!
+//! The *credit* is the number of further messages that the broker may push. The *progress* is a value that changes with
+//! each delivery and each new consumer.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,7 +38,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_secs(1);
 
 impl RabbitDriver {
-    /// Begins to probe the queue, if the source can move to another node.
+    /// Begins to probe the queue, if the source can move to another node. A classic queue lives on one node, and has no
+    /// majority to lose.
     pub(super) fn start_watchdog(&self) -> Result<()> {
         let (host, mode) = self.on_open(|open| (Arc::clone(open.channel.host()), open.planner.mode()))?;
         let (setup, other_hosts) = (self.setup(), self.client.consuming().hosts_except(&host));
@@ -75,7 +85,8 @@ impl Watchdog {
     async fn run(self) {
         let (mut own, mut is_silent) = (self.probe(&self.host), false);
         loop {
-            // A source may stop its consumer after an error, so only an answer ends the silence.
+            // While the queue is silent, the probes go on without waiting for an idle consumer. The source may have
+            // stopped its consumer after the error, and `is_silent` would then never be cleared.
             let before = if is_silent { self.waiting() } else { self.until_idle().await };
             is_silent = false;
             if self.keeping_order(own.ask()).await == ProbeResult::Silent {
@@ -98,8 +109,9 @@ impl Watchdog {
 
     /// Runs probes. An ordered source gets no new credit meanwhile, by an ack or by another consumer.
     ///
-    /// A burst can use up the credit just before a probe arrives. The probe then holds the next message for a round
-    /// trip, and later ones would overtake it.
+    /// A probe finds no message while the consumer has credit, but a burst can use that up just before the probe
+    /// arrives. The probe then takes the next message, and holds it for a round trip. With new credit, later ones would
+    /// overtake it.
     async fn keeping_order<T>(&self, probes: impl Future<Output = T>) -> T {
         if self.with(|open| open.planner.keeps_order()) != Some(true) {
             return probes.await;
