@@ -1,7 +1,13 @@
 //! The wait queues through which a retry or a delayed message returns to its queue, with its routing key and its
 //! priority.
 //!
-//! A [`DelayPath`] is the chain of wait queues for one delay, and [`builder`] declares it. This one delays by 33 s:
+//! RabbitMQ cannot delay a message over AMQP 0-9-1. But it *dead-letters* one whose TTL has ended, that is, publishes
+//! it to an exchange that its queue names. So a *wait queue* is a queue with a TTL and no consumers, and passes each
+//! message on after that time.
+//!
+//! A message expires only at the head of its queue, where a long delay would hold up shorter ones. So each wait queue
+//! has one delay, and a message passes those that add up to its own. A [`DelayPath`] is that chain, and [`builder`]
+//! declares it. This one delays by 33 s, and has its queues in brackets:
 //!
 //! ```text
 //! q.wait.v2.in ──▶ [q.wait.v2.32s] ──▶ q.wait.v2.32s ──▶ [q.wait.v2.1s] ──▶ q.wait.v2.1s
@@ -9,11 +15,18 @@
 //!                                                      [q] ◀── q.wait.v2.back ◀──┘
 //! ```
 //!
-//! A message expires only at the head of its queue, so each wait queue has one delay, and a message passes those that add
-//! up to its own. Each of them dead-letters to an exchange of the same name, which finds the next one in the headers. No
-//! step reads the routing key, or changes it.
+//! - The *entrance*, `in`, is a `headers` exchange. It finds the first wait queue in a header of the message.
+//! - Each wait queue dead-letters to its *exit*, a `headers` exchange of the same name. That finds the next wait queue
+//!   in another header, through a binding that is called a *link*.
+//! - If no link matches, RabbitMQ passes the message to the exit's alternate exchange, `back`, which is bound to `q`
+//!   alone.
 //!
-//! The names of stored format 7 lack `v2`. Its exchanges are auto-delete, which is [not safe](Part), so they only drain.
+//! No step reads the routing key, or changes it. The default exchange would be simpler, but needs the name of the queue
+//! as the key. Other consumers would see that, and the queue's own dead-letter exchange might have no binding for it.
+//!
+//! The names, the settings and the headers are a stored format, which other versions of windlass use at the same time.
+//! *Format 7* is the previous one, and its names lack `v2`. Its exchanges are auto-delete, which is [not safe](Part),
+//! so this version sends no messages there, and only lets the waiting ones arrive.
 
 mod builder;
 mod delays;
@@ -31,11 +44,13 @@ use crate::codec::queue::is_dead_letter_queue;
 use crate::message::{HeaderValue, Headers, Message};
 use crate::source::DeadLetter;
 
-/// The header with the first wait queue. With the delay of a wait queue as a suffix, it has the next one.
+/// The header with the delay of the first wait queue. With the delay of a wait queue as a suffix, it has that of the
+/// next one. The other headers of a path must start with this name, because `take_path_headers` removes them by it.
 const NEXT: &str = "windlass-wait";
 
-/// The header with the original exchange, which is empty for the default one. A process of version 0.1.4 overwrites
-/// `windlass-exchange` with the exchange of the delivery.
+/// The header with the original exchange, which is empty for the default one. Each message on a path has it.
+///
+/// `windlass-exchange` has the same, but a process of version 0.1.4 overwrites that with the exchange of the delivery.
 const FROM: &str = "windlass-wait-from";
 
 /// The headers with the delay, and with the time of the publish since the Unix epoch. Both are in milliseconds.
@@ -49,17 +64,24 @@ const CLOCK_SKEW: Duration = Duration::from_millis(100);
 const ENTRANCE: &str = "in";
 const BACK: &str = "back";
 
-/// A temporary wait queue is deleted after its delay and this time, in milliseconds.
+/// A temporary wait queue is deleted after its delay and this time, in milliseconds. `LONGEST` in `delays.rs` subtracts
+/// the same number.
 const UNUSED: u64 = 60_000;
 
 /// A group of wait queues. A message stays in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Group {
     Usual,
-    /// For messages with a high priority before RabbitMQ 4.3, which would hold the others back in a shared wait queue.
+    /// For messages with a high priority before RabbitMQ 4.3. There, a quorum queue tests only the next message in
+    /// delivery order for its expiry. In a shared wait queue, a later one with a high priority would hold the others
+    /// back.
     HighPriority,
-    /// For a queue that ends with the connection of this number. The broker deletes them some time after their last use.
-    /// They have no exchanges, so a message keeps its route only in its headers.
+    /// For a queue that ends with its consumers, and whose name may never be used again, so that nobody would delete
+    /// its wait queues. The broker deletes these some time after their last use. They have no exchanges, so a message
+    /// keeps its route only in its headers.
+    ///
+    /// The number keeps the wait queues of each connection apart, because earlier ones may be on a node that is down.
+    /// Callers without such a number use 0.
     Temporary(u64),
 }
 
@@ -101,14 +123,15 @@ enum Part {
 }
 
 impl Part {
-    /// Returns the time after which the part is declared again.
+    /// Returns the time for which the builder assumes that a declared part still exists. It then declares it again.
     fn trusted_for(self) -> Duration {
         match self {
-            // Only a declaration postpones its expiry.
+            // RabbitMQ deletes it with its messages at `x-expires`, and counts a declaration as a use, but not a
+            // publish. So this must stay far below `UNUSED`.
             Self::Queue(Group::Temporary(_), _) => Duration::from_secs(1),
             // A publish or a new link fails if the queue is missing, so this only bounds the memory.
             Self::Queue(..) => Duration::from_secs(86_400),
-            // No publish shows that these are missing.
+            // A publish that enters a wait queue is confirmed even if these later steps are missing.
             Self::Destination | Self::Back | Self::Link { .. } => Duration::from_secs(60),
         }
     }
@@ -126,7 +149,7 @@ impl<'a> DelayPath<'a> {
     pub(crate) fn new(queue: &'a str, delay: Duration, group: Group) -> Self {
         let delays = match group {
             _ if delay.is_zero() => Vec::new(),
-            // A second queue could expire before the message reaches it.
+            // One wait queue for the whole delay, because a second one could expire before the message reaches it.
             Group::Temporary(_) => vec![Delay::at_least(delay)],
             Group::Usual | Group::HighPriority => Delay::split(delay),
         };
@@ -138,10 +161,12 @@ impl<'a> DelayPath<'a> {
         Self::new(queue, Duration::ZERO, Group::Usual)
     }
 
-    /// Returns true if the copy of a message cannot take the default exchange, which would replace its routing key.
+    /// Returns true if a message that is published again to `queue` without a delay must go through `back` to keep its
+    /// routing key. The default exchange would replace that with the name of the queue. The broker dead-letters a
+    /// message with its key, so the queue's dead-letter exchange could then find no binding, and drop it.
     ///
-    /// The broker dead-letters a message with its key, so the queue's dead-letter exchange could then drop it. A dead
-    /// letter has arrived, and keeps its route in its headers.
+    /// A dead letter does not need that, because it is at the end of its way, and keeps its route in its headers. Nor
+    /// is it possible if the name of `back` would be too long.
     pub(crate) fn is_needed(queue: &str, copy: &Message) -> bool {
         copy.has_own_key_in(queue)
             && !is_dead_letter_queue(queue)
@@ -187,7 +212,8 @@ impl<'a> DelayPath<'a> {
             headers.insert(header_after(previous), delay.to_string());
             previous = Some(delay);
         }
-        // No binding has this value. It replaces one that another consumer may have copied from an earlier wait.
+        // No link has this value, so the last exit passes the message to `back`. Leaving the header out would not do:
+        // another consumer may have copied one from an earlier wait.
         headers.insert(header_after(previous), BACK);
         message.clone().with_headers(headers)
     }
@@ -252,7 +278,8 @@ impl<'a> DelayPath<'a> {
         self.group.name(self.queue, label)
     }
 
-    /// It has no consumers, so it needs no delivery limit.
+    /// Describes a wait queue that stays. With `AT_LEAST_ONCE`, the broker keeps a due message until the next queue has
+    /// confirmed it. It has no consumers, so it needs no delivery limit.
     fn lasting_queue(&self, delay: Delay) -> QueueSpec {
         let queue = QueueSpec::quorum(self.name(delay))
             .argument("x-message-ttl", delay.millis as i64)
@@ -260,7 +287,8 @@ impl<'a> DelayPath<'a> {
         AT_LEAST_ONCE.into_iter().fold(queue, |queue, (name, value)| queue.argument(name, value))
     }
 
-    /// A quorum queue would not count a declaration as a use, and an exchange would stay behind.
+    /// Describes a wait queue that expires. It is classic, because a quorum queue would not count a declaration as a
+    /// use. It dead-letters through the default exchange, because an exchange of its own would stay behind.
     fn temporary_queue(&self, delay: Delay) -> QueueSpec {
         QueueSpec::classic(self.name(delay))
             .argument("x-expires", (delay.millis + UNUSED) as i64)
@@ -269,6 +297,7 @@ impl<'a> DelayPath<'a> {
             .dead_letter_routing_key(self.queue)
     }
 
+    /// Returns the binding that leads to the wait queue `to`, from the exit of `from`, or else from the entrance.
     fn link(&self, from: Option<Delay>, to: Delay) -> Object {
         let exchange = from.map_or_else(|| self.name(ENTRANCE), |from| self.name(from));
         let binding = BindingSpec::queue(self.name(to), exchange, "");
@@ -282,7 +311,8 @@ pub(crate) struct CandidateNames {
     pub(crate) entrance: String,
     /// Longest delay first. Each has an exchange of the same name.
     pub(crate) queues: Vec<String>,
-    /// True if the exchanges end with their queues. Deleting one by hand would be no safer than binding it.
+    /// True for format 7, whose exchanges end with their queues. They must not be deleted by hand, because another
+    /// process may just be binding them: see `Part`.
     is_auto_delete: bool,
 }
 
@@ -303,7 +333,8 @@ pub(crate) fn possible_wait_queues(queue: &str) -> impl Iterator<Item = Candidat
 /// The wait queues of a queue, and the exchanges that can stay behind them.
 pub(crate) struct FoundWaitQueues {
     pub(crate) queues: Vec<String>,
-    /// In the order of their deletion, so that a deletion that was interrupted can find the rest.
+    /// In the order of their deletion. Each entrance follows its exits, because a group is found by its entrance, and
+    /// so a deletion that was interrupted can find the rest.
     pub(crate) exchanges: Vec<String>,
 }
 
@@ -332,7 +363,8 @@ fn header_after(previous: Option<Delay>) -> String {
 /// queue, and a message skips one that was deleted.
 pub(super) fn rest_of_delay(headers: &Headers, now: SystemTime) -> Option<Duration> {
     let read = |name| u64::try_from(headers.get(name)?.as_i64()?).ok().map(Duration::from_millis);
-    // A publisher whose clock is far ahead makes a message wait twice, and no longer.
+    // If the publisher's clock is far ahead, this is 0. The message then waits its whole delay a second time, and no
+    // longer.
     let waited = now.duration_since(SystemTime::UNIX_EPOCH).ok()?.saturating_sub(read(SINCE)?);
     Some(read(DELAY)?.saturating_sub(waited)).filter(|rest| *rest > CLOCK_SKEW)
 }
@@ -365,8 +397,9 @@ fn split_name(name: &str) -> Option<(&str, &str)> {
     Some((queue, rest.split_once('.').map_or(rest, |(_group, label)| label)))
 }
 
-/// Makes an exchange its own alternate one. One from a policy would take the messages for which a binding is missing, and
-/// the broker would confirm them.
+/// Makes an exchange its own alternate exchange, which amounts to having none, and overrides any from a policy. That
+/// one would take the messages for which a binding is missing. The publish would then succeed, and nobody would repair
+/// the binding.
 fn strict(exchange: ExchangeSpec) -> ExchangeSpec {
     let name = exchange.name.clone();
     exchange.alternate_exchange(name)

@@ -1,5 +1,8 @@
 //! What RabbitMQ can do over each protocol, the names, keys and times that it refuses, and the causes with which it
 //! dead-letters a message. The memory broker imitates RabbitMQ with these facts, so they depend on no feature.
+//!
+//! `RABBITMQ` is AMQP 0-9-1, and is derived from `AMQP10`. So a change to `AMQP10` applies to both protocols, unless
+//! `RABBITMQ` sets that field itself. The fields are explained at `BrokerKind`, `BrokerFacts` and `LiveFacts`.
 
 pub(in crate::drivers) mod dead_letters;
 pub(in crate::drivers) mod keyed;
@@ -18,7 +21,9 @@ use crate::engine::RetryStore;
 use crate::error::{Error, ErrorKind, Result};
 use crate::source::{Cause, RetryLimits};
 
-/// The longest name in bytes that is not ASCII, over AMQP 0-9-1.
+/// The longest name in bytes that is not ASCII, over AMQP 0-9-1. RabbitMQ cuts the text of an error at 255 bytes, even
+/// within a character. lapin cannot read such a text, and ends the connection. So an error about this name must fit.
+/// `rules/retry_marker.rs` repeats the number.
 const LONGEST_UNICODE: usize = 100;
 
 /// The longest name of an exchange or a queue, in bytes.
@@ -58,7 +63,8 @@ const LIVE: LiveFacts = LiveFacts {
     ..LiveFacts::ALL
 };
 
-/// The `message_stats` of a queue leave out this protocol.
+/// RabbitMQ leaves AMQP 1.0 out of the `message_stats` of a queue, so there are no totals. Retries over this protocol
+/// stay in their queue, so only delayed messages are in wait queues (see `delay.rs`).
 const LIVE_AMQP10: LiveFacts = LiveFacts { has_totals: false, retries: RetryPlace::OnlyDelayed, ..LIVE };
 
 impl BrokerKind {
@@ -123,6 +129,8 @@ pub(crate) fn cause_of_death(reason: &str) -> Cause {
     })
 }
 
+/// Refuses a long non-ASCII name. The suffix `.dlq` does not count, so that each accepted queue can have its
+/// dead-letter queue.
 fn check_name(operation: &'static str, name: &str) -> Result<()> {
     if name.is_ascii() || origin_of(name).unwrap_or(name).len() <= LONGEST_UNICODE {
         return Ok(());
@@ -135,6 +143,8 @@ fn check_name(operation: &'static str, name: &str) -> Result<()> {
     Err(Error::new(ErrorKind::Invalid, operation).with_message(text).with_context("name", name))
 }
 
+/// Refuses a name that RabbitMQ reserves. It tests the name of the dead-letter queue, which also catches `amq`, whose
+/// `amq.dlq` could not be created.
 fn check_new_name(operation: &'static str, queue: &str) -> Result<()> {
     if !dead_letter_queue(queue).starts_with("amq.") {
         return Ok(());

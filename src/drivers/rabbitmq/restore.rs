@@ -1,16 +1,25 @@
 //! Declares exchanges, queues and bindings again after a lost connection. A driver adds only its [`Protocol`].
 //!
-//! The *restorer* of a `Broker` knows three kinds of declaration: a *topology* from `declare`, the exclusive queue of a
-//! *claim*, and the *calls* of `create_queue` and `bind`. A topology and a claim are always repeated. The calls are
-//! repeated only if the queue of an open source is missing, or their exchange is restored. They would otherwise undo the
-//! changes of an operator.
+//! RabbitMQ deletes an exclusive queue with its connection, and a restart deletes all that is not durable. A broker can
+//! even come back empty. A client sees only the lost connection, and the damage is silent: an exchange that lacks a
+//! binding still confirms messages, which the queue then misses.
 //!
-//! Callers [catch up](Restorer::catch_up_on_queue) before they use a new channel or link, and wait only for the objects that
-//! are connected to their own: their *scope*. A [task](Restorer::run) restores the rest, and tries again what the broker
-//! has refused.
+//! The *restorer* of a `Broker` knows three kinds of declaration. Each exchange, queue or binding in them is an
+//! *object*.
+//!
+//! | kind | made by | repeated |
+//! |---|---|---|
+//! | *topology* | `Broker::declare` | after each lost connection |
+//! | *claim*, an exclusive queue | `Broker::claim` | after each lost connection |
+//! | *calls* | `create_queue` and `bind` | if the queue of an open source is missing, or their exchange is restored |
+//!
+//! Repeating the calls each time would undo the changes of an operator. So after a lost connection, their queue is only
+//! *unverified* until someone has looked whether it still exists. The calls for a queue that a topology or a claim
+//! mentions are repeated with it.
 //!
 //! The [`Record`] has what the program has declared. A lost connection, or *loss*, copies that into the [`Backlog`],
-//! where an object is *due* until it has been tried once. The backlog is sent in [batches](Batch).
+//! where an object is *due* until it has been tried once. The backlog is sent in [batches](Batch), and in *stages*:
+//! queues, then exchanges, then bindings.
 //!
 //! ```text
 //! recorded ── loss ──▶ due ── accepted ──▶ out of the backlog
@@ -18,8 +27,18 @@
 //!                       └─ refused ─▶ failed ┘ the task retries it, and no caller waits for that
 //! ```
 //!
-//! A further connection can be lost during any `await`. So code that acts on a reply compares `State::losses` with its
-//! value from before the request.
+//! Sources and publishers are the *callers*. They [catch up](Restorer::catch_up_on_queue) before they use a new channel
+//! or link, and wait only for the due objects that are connected to their own: their *scope*. A [task](Restorer::run)
+//! restores the rest, and tries again what the broker has refused.
+//!
+//! Invariants:
+//!
+//! - A further connection can be lost during any `await`. So code that acts on a reply compares `State::losses` with
+//!   its value from before the request.
+//! - The program can remove an object during any `await`. So a reply counts only if its object is still in the backlog.
+//! - An object stays due while its request is in flight, so a caller can be cancelled at any point.
+//! - A missing quorum queue is created only under its *lock*, which keeps other processes from using it too early (see
+//!   `restore/lock.rs`).
 
 mod backlog;
 #[cfg(feature = "amqp10")]
@@ -128,6 +147,7 @@ impl Restorer {
             return Err(taken("open", queue));
         }
         *state.sources.entry(queue.to_owned()).or_default() += 1;
+        // True for an auto-delete queue that reconnects have skipped since its last source closed.
         let was_abandoned = state.record.adopt(queue);
         drop(state);
         if was_abandoned {
@@ -143,7 +163,7 @@ impl Restorer {
         state.record.claims.insert(queue.to_owned());
     }
 
-    /// Forgets an exclusive queue whose source closes.
+    /// Forgets an exclusive queue whose source closes, with its bindings.
     pub(crate) fn release(&self, queue: &str) {
         let mut state = self.state();
         if state.record.claims.remove(queue) && state.record.calls.has_queue(queue) {
@@ -156,12 +176,16 @@ impl Restorer {
         }
     }
 
-    /// Fails while an exchange or a binding that leads to this queue cannot be restored.
+    /// Fails while an exchange or a binding that leads to this queue cannot be restored. Its source would otherwise
+    /// look healthy, and miss messages.
     pub(crate) fn check_bindings(&self, queue: &str) -> Result<()> {
         self.state().broken_route_to(queue).map_or(Ok(()), |error| Err(error.clone()))
     }
 
     /// Catches up, and restores this queue if it is missing although nobody has deleted it on purpose.
+    ///
+    /// That is assumed in two cases: it is unverified after a loss, or it is of a kind that the broker deletes by
+    /// itself. Any other missing queue was deleted on a working connection, and stays deleted.
     pub(crate) async fn prepare_queue(&self, queue: &str) -> Result<()> {
         self.protocol.reconnect().await?;
         self.catch_up_on_queue(queue).await?;
@@ -176,9 +200,11 @@ impl Restorer {
         {
             let mut state = self.state();
             for name in missing {
+                // This only makes the objects due. The second catch-up, below, sends them.
                 state.restore(Destination::Queue(name));
                 self.has_work.notify_one();
             }
+            // After a further loss, the answer is outdated, and the queue must be checked again.
             if state.losses == losses {
                 state.unverified.remove(queue);
             }
@@ -186,7 +212,8 @@ impl Restorer {
         self.catch_up_on_queue(queue).await
     }
 
-    /// Restores a lost queue before `create_queue` declares it. Afterwards, nothing would show that its bindings are missing.
+    /// Restores a lost queue before `create_queue` declares it. That call would bring it back without its bindings, and
+    /// the restorer, which only looks whether the queue exists, would then not repeat them.
     pub(crate) async fn prepare_creation(&self, queue: &str) -> Result<()> {
         // The name of a deleted claim is free, until its own source takes it again.
         if self.with_record(|record| record.is_claimed(queue)) {
@@ -195,8 +222,9 @@ impl Restorer {
         self.prepare_queue(queue).await
     }
 
-    /// Returns nothing if this queue exists. Otherwise, also returns the unverified queues that are missing, because an
-    /// exchange that came back for only one of them would confirm messages that the others miss.
+    /// Returns nothing if this queue exists. Otherwise, returns it with all other unverified queues that are missing.
+    /// They must come back together, because an exchange that was restored for only one of them would confirm messages
+    /// that the others miss.
     async fn find_missing(&self, queue: &str) -> Result<Vec<String>> {
         let mut requests = self.protocol.requests();
         let mut missing = vec![queue.to_owned()];
@@ -272,6 +300,7 @@ impl Restorer {
     /// Waits until the batches of other callers have left nothing that holds up this scope.
     async fn until_clear(&self, scope: &Scope) {
         loop {
+            // This is created before the check, so that it gets a notification that comes in between.
             let progress = self.has_progressed.notified();
             if !self.state().backlog.holds_up(scope) {
                 return;
@@ -312,6 +341,7 @@ impl Restorer {
         let unverified = self.state().unverified.clone();
         let mut result = Ok(());
         for queue in unverified {
+            // The argument runs even after an error, so one queue cannot hold up the others.
             result = result.and(self.prepare_queue(&queue).await);
         }
         result
@@ -323,13 +353,16 @@ impl Restorer {
         let mut requests = self.protocol.requests();
         let mut missing = BTreeSet::new();
         for Failure { object, error, .. } in failed {
+            // The list is a snapshot. The object may have been restored or removed since.
             if !self.state().backlog.has_failed(&object) {
                 continue;
             }
             if let Object::Binding(binding) = &object {
-                // The exclusive queue of a lost connection can take the exchange with it, long after the reconnect.
+                // The broker can keep the exclusive queue of a lost connection until long after the reconnect. Deleting
+                // it then also deletes an auto-delete exchange that had no other binding.
                 self.prepare_exchange(&binding.source).await?;
-                // Each refusal ends a channel or a session, and an exclusive queue is bound on the consuming connection.
+                // A refusal closes its channel or session, and the binding of an exclusive queue would cause that on
+                // the consuming connection. So look for the exchange on the separate one, once in each round.
                 if error.kind() == ErrorKind::NotFound
                     && (missing.contains(&binding.source)
                         || requests.lacks_exchange(Via::Separate, &binding.source).await?)
@@ -348,8 +381,9 @@ impl Restorer {
 
     /// Declares the first objects of a batch, and notes their results. Fails only if the broker is not reached.
     ///
-    /// First finds out what the broker has lost, because a missing queue needs its lock, and a missing exchange its
-    /// bindings.
+    /// A declaration succeeds alike for a missing object and an existing one. So this must look first what the broker
+    /// has lost: a missing queue needs its lock, and a missing exchange the bindings from `bind`. Both checks can
+    /// shorten the batch. The objects that they cut off stay due for the next one.
     async fn repeat(&self, requests: &mut dyn Requests, batch: Batch) -> Result<()> {
         let Batch { via, mut objects } = batch;
         let _guard = self.in_flight.read().await;
@@ -370,6 +404,7 @@ impl Restorer {
             Some(0) => requests.create(via, &objects[0]).await?,
             first_lost => requests.restore(via, &objects[..first_lost.unwrap_or(objects.len())]).await?,
         };
+        // Both can change a reply, so they come before the results are noted.
         self.verify_exchanges(requests, &objects, &mut replies).await?;
         self.try_variants(requests, via, &objects, &mut replies).await?;
 
@@ -380,6 +415,7 @@ impl Restorer {
             {
                 (self.log)(Notice::Recreated(&queue.name));
             }
+            // The program has removed the object while the request was in flight.
             if !state.backlog.contains(object) {
                 continue;
             }
@@ -394,7 +430,8 @@ impl Restorer {
 
     /// Withdraws the success of an exchange that was refused before, if it is still missing.
     ///
-    /// A conflict ends with a deletion, during which RabbitMQ confirms a declaration but ignores it. See `declare` in
+    /// An exchange is refused while one with other settings has its name, until someone deletes that. During the
+    /// deletion, RabbitMQ confirms a declaration but ignores it. See `declare` in
     /// <https://github.com/rabbitmq/rabbitmq-server/blob/main/deps/rabbit/src/rabbit_exchange.erl>.
     async fn verify_exchanges(
         &self,
@@ -415,6 +452,10 @@ impl Restorer {
     }
 
     /// Ends the conflict of a queue that another replica has created again with more or fewer defaults.
+    ///
+    /// windlass adds default arguments to a quorum queue, as far as its version and the user's permissions allow. Each
+    /// such set is a *variant*, and all fulfil the program's declaration. But the broker accepts only the one that the
+    /// queue has, so this tries the others, and records the one that fits.
     async fn try_variants(
         &self,
         requests: &mut dyn Requests,
@@ -435,7 +476,10 @@ impl Restorer {
         Ok(())
     }
 
-    /// Returns the missing queues that the broker should have kept. Ends the batch before a queue without a reply.
+    /// Returns the missing queues that the broker should have kept, and notes a loss of data if there are any.
+    ///
+    /// `lacks_queues` may answer for only the first few. The batch then ends before the next one, which could be
+    /// missing, and must not be declared without its lock.
     async fn find_lost_queues(
         &self,
         requests: &mut dyn Requests,
@@ -453,7 +497,8 @@ impl Restorer {
         if names.is_empty() {
             return names;
         }
-        // The declaration reports any error.
+        // An error is about the first queue. That counts as present, so that its declaration runs, and reports the
+        // error.
         let replies = requests.lacks_queues(via, &names).await.unwrap_or_else(|_| vec![false]);
         if let Some(&unanswered) = places.get(replies.len()) {
             objects.truncate(unanswered);
@@ -464,7 +509,8 @@ impl Restorer {
         names.into_iter().zip(replies).filter_map(|(name, is_missing)| is_missing.then_some(name)).collect()
     }
 
-    /// Ends the batch with the first exchange that `bind` has used, and plans those calls.
+    /// Ends the batch with the first exchange that `bind` has used, and makes those calls due if it has lost them. That
+    /// must happen before it is declared, because nothing shows afterwards that it was missing.
     async fn prepare_exchanges(&self, requests: &mut dyn Requests, objects: &mut Vec<Object>) {
         let first = {
             let state = self.state();
@@ -482,9 +528,16 @@ impl Restorer {
     }
 
     /// Makes the calls of `bind` due if their exchange has lost its bindings. It would confirm messages without them.
+    ///
+    /// | the queue of the binding | what becomes due |
+    /// |---|---|
+    /// | exists | the binding |
+    /// | is missing, and unverified | the queue, with all that leads to it |
+    /// | is missing otherwise | nothing, because it may have been deleted on purpose |
     async fn plan_lost_binds(&self, requests: &mut dyn Requests, exchange: &ExchangeSpec) {
-        // A restart can delete a transient exchange, and another program may have declared it since. After an error, the
-        // declaration reports it.
+        // A durable exchange that exists has kept its bindings. A transient one proves nothing: a restart can delete
+        // it, and another program may have declared it since. An error counts as "exists", and the declaration then
+        // reports it.
         if exchange.durable
             && !matches!(requests.lacks_exchange(Via::Separate, &exchange.name).await, Ok(true))
         {
@@ -503,7 +556,8 @@ impl Restorer {
             if !missing.contains(queue) {
                 due.push(Object::Binding(binding));
             } else if state.unverified.remove(queue) {
-                // A queue is restored only once, because it makes its other exchanges due again.
+                // This makes the exchanges of the queue due, and each of those leads here again. Taking the queue out
+                // of `unverified` ends that cycle.
                 state.restore(binding.destination);
             }
         }
@@ -588,9 +642,14 @@ impl State {
         self.stop_using(|record| record.abandon(queue));
     }
 
-    /// Takes out of the backlog what `change` abandons. An object that was abandoned before is there because a caller
-    /// needs it.
+    /// Applies `change` to the record, and takes the objects that it abandons out of the backlog. *Abandoned* are the
+    /// auto-delete queues and exchanges that nothing uses any more, and which would stay for ever if they were declared
+    /// again.
+    ///
+    /// An object that was abandoned before the change stays, because it is in the backlog only if a caller has asked
+    /// for it.
     fn stop_using(&mut self, change: impl FnOnce(&mut Record)) {
+        // Finding the abandoned objects walks all bindings, so it is skipped if there is nothing to take out.
         let has_backlog = self.backlog.objects().next().is_some();
         let before =
             has_backlog.then(|| Vec::from_iter(self.record.abandoned().into_iter().map(Destination::from)));
@@ -620,8 +679,8 @@ impl State {
         if is_exclusive { Via::Consuming } else { Via::Separate }
     }
 
-    /// Fails a binding whose exclusive queue has failed, and returns true if so. The name may belong to another program
-    /// by now.
+    /// Fails a binding whose exclusive queue could not be restored, and returns true if so. The name may belong to
+    /// another program's queue by now, which must not get our binding.
     fn fail_if_blocked(&mut self, object: &Object, log: Log) -> bool {
         let queue = object.queue().filter(|queue| object.is_binding() && self.record.is_exclusive(queue));
         let Some(error) = queue.and_then(|queue| self.backlog.error_of(Node::Queue(queue))) else {
@@ -654,7 +713,8 @@ impl State {
     fn succeed(&mut self, object: &Object, log: Log) {
         let Some(earlier) = self.backlog.finish(object, None).filter(is_reported) else { return };
         log(Notice::Restored(object));
-        // A conflict ends when someone deletes the other exchange or queue, and so all that was bound to it meanwhile.
+        // The object was refused while another one had its name. Someone has deleted that, and the broker has deleted
+        // with it the bindings that we had restored meanwhile. So they must be repeated.
         if !object.is_binding() && earlier.kind() == ErrorKind::Refused {
             self.backlog.add_failed(self.record.bindings_at(object.node()), &earlier);
         }
@@ -675,8 +735,11 @@ impl State {
         }
     }
 
-    /// Returns the next objects of the caller with the smallest scope, so that a large topology cannot hold up a small one.
-    /// The next objects of further callers join them as long as they fit entirely.
+    /// Returns the next objects of the caller with the smallest scope, so that a large topology cannot hold up a small
+    /// one. The first of them decides the stage and the connection of the batch.
+    ///
+    /// The next objects of further callers join them as long as they fit entirely, and last those for which nobody
+    /// waits. The batch keeps the order of `due`, because the order of bindings matters to a consistent-hash exchange.
     fn next_batch(&self) -> Option<Batch> {
         let mut scopes = Vec::from_iter(self.awaited.iter().filter_map(Weak::upgrade));
         scopes.sort_by_key(|scope| scope.size());
@@ -703,7 +766,9 @@ impl State {
     }
 }
 
-/// The broker keeps the exclusive queues of a lost connection for a while. Their sources report that themselves.
+/// Returns false for an error that is neither logged nor counted as a broken route. RabbitMQ keeps the exclusive queue
+/// of a lost connection until it notices the loss, and refuses the name with `AlreadyClaimed` until then. The source of
+/// that queue reports this itself.
 fn is_reported(error: &Error) -> bool {
     error.kind() != ErrorKind::AlreadyClaimed
 }
@@ -719,6 +784,8 @@ async fn missing_among(requests: &mut dyn Requests, mut queues: &[String]) -> BT
     let mut missing = BTreeSet::new();
     while !queues.is_empty() {
         let batch = &queues[..queues.len().min(BATCH_SIZE)];
+        // There is at least one reply, so the loop ends. An error is about the first queue, which then counts as
+        // present.
         let replies = requests.lacks_queues(Via::Separate, batch).await.unwrap_or_else(|_| vec![false]);
         queues = &queues[replies.len()..];
         let answered = batch.iter().zip(replies);

@@ -1,4 +1,5 @@
-//! The rules of RabbitMQ, which both of its drivers follow. The broker converts headers between AMQP 0-9-1 and AMQP 1.0.
+//! The rules of RabbitMQ, which its drivers for AMQP 0-9-1 and AMQP 1.0 both follow. The broker converts headers
+//! between the protocols, so a message that one driver has stored can be read by the other.
 
 mod attempts;
 pub(super) mod consumer_timeout;
@@ -36,11 +37,12 @@ use crate::message::{HeaderValue, Headers, Message};
 #[derive(Clone, Copy)]
 pub(crate) struct ReadFrom<'a> {
     pub(crate) queue: &'a str,
-    /// True if the queue is itself a dead-letter queue.
+    /// True if the queue is itself a dead-letter queue. It does not mean that the queue has one.
     pub(crate) has_dead_letters: bool,
 }
 
-/// Returns an error for the name of a queue that only the broker can create.
+/// Returns an error for a name that starts with `amq.`, which only the broker can create. It tests the name of the
+/// dead-letter queue, which also catches `amq`.
 pub(crate) fn refuse_reserved_name(queue: &str) -> Result<()> {
     if !dead_letter_queue(queue).starts_with("amq.") {
         return Ok(());
@@ -57,7 +59,8 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     exact.contains(&name) || name.starts_with("x-first-death-") || name.starts_with("x-last-death-")
 }
 
-/// Returns the headers to publish. The counts, the route and the priority are published in their own forms.
+/// Returns the headers that can be published as they are. It omits the reserved ones, and those that the caller writes
+/// from the current state of the message: with `count_headers`, `route_headers` and `withheld_headers`.
 pub(crate) fn to_publish(headers: &Headers) -> impl Iterator<Item = (&str, &HeaderValue)> {
     let converted = [ATTEMPT, UNSETTLED, EXCHANGE, ROUTING_KEY, Message::PRIORITY];
     headers.iter().filter(move |(name, _)| !converted.contains(name) && !is_reserved(name))

@@ -1,6 +1,11 @@
 //! Publishes through the wait queues over AMQP 0-9-1, and moves messages out of them early for the tools.
 //!
-//! [`delay`](super::delay) defines the queues and decides what to declare, for both protocols. This file gives it the
+//! A *wait queue* holds a retry or a delayed message until its TTL ends, and the broker then passes it on. A *delay
+//! path* is the chain of wait queues and exchanges that leads a message to its queue, without changing its routing key.
+//! The wait queues of a queue come in *groups*: usual ones, those for high priorities, and temporary ones that expire
+//! and need no binding. A *copy* is a received message that is published again, before the original is acked.
+//!
+//! [`delay`](super::delay) defines all that and decides what to declare, for both protocols. This file gives it the
 //! I/O.
 
 use std::sync::{Arc, Weak};
@@ -33,9 +38,12 @@ const RUN_NOW: &str = "run messages now";
 /// The number of messages that move at once.
 const PAGE: usize = 50;
 
-/// Keeps the two priority levels of RabbitMQ 4.0 to 4.2 apart. There, only the next message in delivery order can
-/// expire, so a later one with a high priority would hold the others back. Messages can wait through an upgrade
-/// from RabbitMQ 3, so that follows the same rule.
+/// Chooses the group of wait queues for a message.
+///
+/// The quorum queues of RabbitMQ 4.0 to 4.2 have two priority levels, and test only the next message in delivery order
+/// for its expiry. A later one with a high priority would hold the others back, so it gets wait queues of its own.
+/// Messages can wait through an upgrade from RabbitMQ 3, so that follows the same rule, as does an unknown release:
+/// `None` is less than any version.
 pub(super) fn group_for(message: &Message, version: Option<Version>) -> Group {
     if Levels::TwoLevelQuorum.level_of(published_priority(message)) > 0 && version < Some([4, 3, 0]) {
         Group::HighPriority
@@ -88,15 +96,18 @@ impl Client {
         };
         if !self.has_declared_temporary(queue) {
             match send(group_for(message, self.consuming().version())).await {
-                // It ends with the connection of its owner.
+                // The queue is exclusive to another connection, so we cannot bind it, and it ends with that connection.
+                // Fall back to a temporary wait queue, which needs no binding.
                 Err(error) if error.kind() == ErrorKind::AlreadyClaimed => {}
                 sent => return sent,
             }
         }
+        // The number only keeps the wait queues of a source's connections apart.
         Box::pin(send(Group::Temporary(0))).await
     }
 
-    /// Publishes the copy that replaces a delivery to the end of its queue, with its routing key.
+    /// Publishes the copy that replaces a delivery to the end of its queue, with its routing key. Does not wait for a
+    /// lost connection, because the broker may have requeued the original by then, and the copy would duplicate it.
     pub(super) async fn publish_copy(&self, queue: &str, copy: &Message) -> Result<()> {
         if !DelayPath::is_needed(queue, copy) {
             return self.publisher().publish_copy(Target::Queue(queue), copy).await;
@@ -109,7 +120,8 @@ impl Client {
 
     /// Returns true if a topology shows that the queue ends with its consumers, so that its name may never be used again.
     pub(super) fn has_declared_temporary(&self, queue: &str) -> bool {
-        // A temporary wait queue would drop a retry that a full queue refuses.
+        // A temporary wait queue is classic, and drops a due message that its target refuses. With `x-overflow`, a full
+        // queue may do that, so such an auto-delete queue gets lasting wait queues.
         let is_temporary = |queue: &QueueSpec| {
             queue.exclusive || queue.auto_delete && queue.arguments.get("x-overflow").is_none()
         };
@@ -122,7 +134,8 @@ impl Client {
     }
 }
 
-/// Creates the wait queues that their messages have not managed to create.
+/// The background task that creates the wait queues whose declaration got no answer, until the client is dropped. A
+/// failed start otherwise harms the whole node: see `delay/builder.rs`.
 pub(super) async fn finish_wait_queues(delay_paths: Arc<DelayPathBuilder>, client: Weak<Client>) {
     loop {
         for unfinished in delay_paths.next_unfinished().await {
@@ -157,7 +170,9 @@ impl Locking for DelayPathCommands<'_> {
     }
 }
 
-/// The look-ups have their own channels, because a missing object would close that of the lock.
+/// The session's channel holds the lock under which queues are created (`restore/lock.rs`). RabbitMQ closes a channel
+/// that asks for a missing object, which would release it. So the look-ups go through the client, which opens a channel
+/// for each.
 impl Commands for DelayPathCommands<'_> {
     async fn catch_up(&mut self) -> Result<()> {
         self.client.restorer().catch_up_on_queue(self.queue).await
@@ -165,7 +180,7 @@ impl Commands for DelayPathCommands<'_> {
 
     async fn look_up(&mut self) -> Result<()> {
         match self.client.look_up(DECLARE_WAIT_QUEUE, self.queue).await {
-            // The declarations report the permissions that they need.
+            // Assume that the queue exists. The declarations that follow report the permissions that they need.
             Err(error) if lacks_permission(&error) => Ok(()),
             found => found.map(drop),
         }
@@ -177,6 +192,8 @@ impl Commands for DelayPathCommands<'_> {
     }
 
     async fn declare(&mut self, via: Via, objects: &[Object]) -> Result<()> {
+        // The names are longer than that of the queue, and AMQP allows 255 bytes. Check them all before anything is
+        // sent.
         for object in objects {
             match object {
                 Object::Queue(queue) => short("the name of the wait queue", &queue.name)?,
@@ -197,8 +214,10 @@ impl Commands for DelayPathCommands<'_> {
     }
 }
 
-/// Ends the delays of messages, by moving them to their queue. Takes one message for each key, from the wait queue that
-/// the key names. Returns the number of moved messages.
+/// Ends the delays of messages, by moving them to their queue. Returns the number of moved messages.
+///
+/// AMQP cannot fetch a particular message, so a key only names a wait queue, and each one takes the message at its
+/// head.
 pub(super) async fn run_now(client: &Client, queue: &str, keys: &[StorageKey]) -> Result<u64> {
     let channel = client.consuming().channel().await?;
     let mut moved = 0;
@@ -210,6 +229,8 @@ pub(super) async fn run_now(client: &Client, queue: &str, keys: &[StorageKey]) -
         let taken = try_join_all(Vec::from_iter(requests)).await?;
         let copies =
             taken.into_iter().flatten().map(|got| move_to_queue(client, &channel, queue, got.delivery));
+        // All moves of a page end before an error is returned. One that was cancelled between its copy and its ack
+        // would duplicate the message.
         for result in join_all(copies).await {
             result?;
             moved += 1;
@@ -219,7 +240,8 @@ pub(super) async fn run_now(client: &Client, queue: &str, keys: &[StorageKey]) -
     Ok(moved)
 }
 
-/// Acks a message after its copy is confirmed. The copy keeps its attempt.
+/// Publishes a copy, and acks the original only when that is confirmed, so a crash cannot lose the message. The copy
+/// keeps its attempt. Its count of crashes starts at 0.
 async fn move_to_queue(client: &Client, channel: &Channel, queue: &str, delivery: Delivery) -> Result<()> {
     let tag = delivery.delivery_tag;
     let message =

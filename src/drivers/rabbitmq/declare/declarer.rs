@@ -1,12 +1,23 @@
-//! Sends declarations, on a connection whose loss affects no consumer.
+//! Sends declarations, if necessary on a connection whose loss affects no consumer.
 //!
 //! RabbitMQ closes the whole connection if it cannot start a quorum queue, or dislikes a type or a deprecated setting.
-//! That would requeue every message in flight. The publishing connection is no alternative, because an alarm blocks it.
+//! On the consuming connection, that would requeue every message in flight. The publishing connection is no
+//! alternative, because a memory or disk alarm blocks it. So each command has a `Via`: `Separate` is a third
+//! connection, which is open only while it is needed. `Consuming` is for harmless commands, and for exclusive queues,
+//! which belong to their connection.
 //!
-//! A queue that can be a quorum queue is declared under its [lock](lock).
+//! A queue that can be a quorum queue is declared under its [lock](lock), which keeps other processes from using it
+//! before the broker has started it. The lock is a queue, and is held by being its only consumer. Invariants of a
+//! `Session`:
 //!
-//! It also does the I/O of the *restorer*, which repeats the program's declarations after a lost connection. Its contract
-//! is in `restore/protocol.rs`.
+//! - It holds at most one lock, and the channel of that consumer is also the one in `channels` for the same `Via`. So
+//!   the lock cannot end before a command that the broker is still running.
+//! - RabbitMQ closes a channel when it refuses a command. So a channel is taken out of `channels` for each command, and
+//!   put back only after a success. A failure also ends the lock.
+//! - If the channel of the lock has closed unnoticed, the next command fails instead of running without it.
+//!
+//! This file also does the I/O of the *restorer*, which repeats the program's declarations after a lost connection. Its
+//! contract is in `restore/protocol.rs`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -38,7 +49,8 @@ use crate::drivers::shared::connecting::dialer::Dialer;
 use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 use crate::network::url::Address;
 
-/// The most locks that a process holds or tries at once. The broker gives up on each queue that it cannot start within 5 s.
+/// The most locks that a process holds or tries at once, and so the most queues that it creates at once. Many creations
+/// slow each other down, and the broker gives up on each queue that it cannot start within 5 s.
 const CONCURRENT_LOCKS: usize = 8;
 
 /// The number of times that a queue is declared while the broker fails to start it.
@@ -108,7 +120,7 @@ pub(in crate::drivers::rabbitmq) struct Session<'a> {
     operation: &'static str,
     limit: Duration,
     lock: Option<HeldLock<'a>>,
-    /// One for each [`Via`].
+    /// One for each [`Via`], which is the index.
     channels: [Option<Channel>; 2],
     separate: Option<Arc<Connection>>,
 }
@@ -124,7 +136,8 @@ struct HeldLock<'a> {
 
 impl Drop for HeldLock<'_> {
     fn drop(&mut self) {
-        // lapin must not cancel the consumer after the channel has closed.
+        // One poll starts the close, which releases the lock. That must happen before `consumer` is dropped, because
+        // lapin must not cancel the consumer after the channel has closed. 200 is AMQP's code for a normal close.
         let _ = self.channel.close(200, "".into()).now_or_never();
     }
 }
@@ -140,6 +153,7 @@ impl Session<'_> {
     ) -> Result<Result<()>> {
         let mut attempts = 1;
         loop {
+            // This is inside the loop, because a failed attempt has released the lock.
             if let Object::Queue(queue) = object
                 && needs_lock(queue)
             {
@@ -264,7 +278,8 @@ impl Session<'_> {
     async fn open_channel(&mut self, via: Via) -> Result<Channel> {
         let consuming = &self.declarer.consuming;
         if let Via::Separate = via {
-            // A new queue lives on the node that declares it, and is visible there first.
+            // Use the node of the consuming connection, because a new queue lives on the node that declares it, and is
+            // visible there first.
             let connection = self.separate.insert(self.declarer.separate(consuming.host().await?));
             match connection.channel().await {
                 // The user is at a connection limit, or its password has changed. A timeout points to overload instead.
@@ -291,12 +306,13 @@ impl Locking for Session<'_> {
             Ok(found) => found.consumer_count() == 0,
             Err(error) => return failed_attempt(error),
         };
-        // The broker would log a refused consumer.
+        // The exclusive consumer below is what decides. This check only avoids a refusal, which the broker would log.
         if !is_free {
             self.channels[via as usize] = Some(channel);
             return Ok(Attempt::Taken);
         }
-        // It closes the channel if this call ends early. The broker could otherwise start the consumer later, permanently.
+        // This exists before the request, so that it closes the channel if this call ends early. The broker could
+        // otherwise start the consumer later, and nobody would ever release the lock.
         let mut held =
             HeldLock { name: lock.name.clone(), via, channel: channel.clone(), consumer: None, _permit };
         let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
@@ -325,6 +341,7 @@ impl Locking for Session<'_> {
 }
 
 /// Maps an error of `try_lock`. The lock is auto-delete, so `NotFound` means that its holder has released it just now.
+/// Only a lost connection is an error for the caller, unless its cause is that the node of the lock is down.
 fn failed_attempt(error: Error) -> Result<Attempt> {
     match error.kind() {
         ErrorKind::NotFound => Ok(Attempt::Taken),
@@ -393,6 +410,8 @@ impl Requests for Session<'_> {
     }
 }
 
+/// Reads the reply to a passive declaration. An object counts as present if it is exclusive to another connection, or
+/// if this user may not ask for it.
 fn is_missing<T>(found: Result<T>) -> Result<bool> {
     match found {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),

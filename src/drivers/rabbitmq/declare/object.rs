@@ -1,4 +1,4 @@
-//! The command that declares an exchange, a queue or a binding, and the meaning of a refusal.
+//! The AMQP command that declares an exchange, a queue or a binding (an `Object`), and the meaning of a refusal.
 
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
@@ -63,6 +63,11 @@ impl Object {
     }
 
     /// Adds this object and the fix to an error of its declaration.
+    ///
+    /// RabbitMQ uses the same few reply codes for many causes, so this has to match the broker's texts. The first arm
+    /// that fits applies, and the order matters: a reserved name is refused with the same code as a missing permission.
+    /// Of the known causes, only `NotFound` is transient, because another application may yet declare the missing
+    /// object.
     pub(super) fn explain(&self, error: Error) -> Error {
         let text = Chain(&error).to_string();
         if let Some(Difference { setting, current }) = Difference::in_refusal(&text) {
@@ -115,6 +120,8 @@ impl Object {
         Error::new(kind, DECLARE).with_message(format!("{self} {problem}")).with_source(reason)
     }
 
+    /// Returns the error for an object that exists with another value of `setting`. `current` is that value, from the
+    /// text of the refusal, which RabbitMQ cuts off at 255 bytes.
     fn conflict(&self, setting: &str, current: Current) -> Error {
         let existing = match current {
             Current::Absent => None,
@@ -129,6 +136,7 @@ impl Object {
         Conflict { object: self, setting, declared: self.setting(setting), existing }.into_error()
     }
 
+    /// Returns our own value of a setting, by the name that RabbitMQ's refusals use for it.
     fn setting(&self, name: &str) -> Option<HeaderValue> {
         Some(match (self, name) {
             (Self::Exchange(exchange), "type") => exchange.kind.as_str().into(),

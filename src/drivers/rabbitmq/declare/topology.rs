@@ -1,8 +1,18 @@
 //! Implements the calls that change the topology over AMQP 0-9-1: `declare`, `create_queue`, `delete_queue`, `bind` and
 //! `unbind`.
 //!
-//! A declaration is noted for the restorer after the broker has accepted it, so that it is repeated after a lost
-//! connection. A removal is noted before it is sent, so that the restorer cannot undo it.
+//! RabbitMQ cannot change the arguments of a queue, and refuses a declaration that differs from the existing one, which
+//! is a *conflict*. windlass adds *defaults* to a new quorum queue, with which the broker moves the messages that it
+//! removes to `<queue>.dlq` instead of dropping them. An existing queue may lack them. So a declaration has *variants*:
+//! the *safest* with all defaults, one with only a delivery limit, and one as the program has written it.
+//!
+//! The *restorer* (`restore.rs`) repeats declarations after a lost connection. A declaration is noted for it after the
+//! broker has accepted it. A removal is noted before it is sent, so that the restorer cannot undo it.
+//!
+//! A `Session` creates a quorum queue under a *lock* that all processes share (`restore/lock.rs`), and keeps that until
+//! its `end`. The restorer may need the same lock, so never wait for the restorer while holding one. The calls
+//! of a session return two results: the outer error means that the broker was not reached, and the inner one is its
+//! refusal.
 
 use super::declarer::Session;
 use crate::broker::backend::Binding;
@@ -30,7 +40,8 @@ const CREATE: &str = "create queue";
 const DELETE: &str = "delete queue";
 
 impl Client {
-    /// Returns the connection for declaring a quorum queue. Without a source, no consumer needs protection.
+    /// Returns the connection for declaring a quorum queue. RabbitMQ closes it if it fails to start the queue, so it
+    /// must not be that of a consumer. Without a source, there is none, which saves a connection.
     fn connection_for_quorum_queue(&self) -> Via {
         if self.restorer().has_sources() { Via::Separate } else { Via::Consuming }
     }
@@ -61,8 +72,11 @@ impl Client {
         .await
     }
 
-    /// Like [`create_queue`](Self::create_queue), but refuses an existing queue that is known not to keep the order.
+    /// Like [`create_queue`](Self::create_queue), for a queue that keeps the order of each key (`facts/keyed.rs`).
+    /// Refuses an existing queue that is known not to do that.
     pub(in crate::drivers::rabbitmq) async fn create_keyed_queue(&self, queue: &str) -> Result<()> {
+        // Becomes false if the queue exists, and its arguments are hidden from this user. It is then accepted, but gets
+        // no marker, which would tell other programs that it is keyed (see `inspect/keyed.rs`).
         let mut is_verified = true;
         self.create_with_dead_letters(keyed_queue(queue), |existing| {
             is_verified = existing.declaration.is_some();
@@ -82,12 +96,15 @@ impl Client {
     ) -> Result<()> {
         self.restorer().prepare_creation(&queue.name).await?;
         let dead_letters = standard_queue(&dead_letter_queue(&queue.name));
-        // A new queue can get dead letters at once. An existing one can be refused, which must leave nothing behind.
+        // A new queue can get dead letters at once, so its dead-letter queue comes first. An existing one comes first
+        // itself, because `check` can refuse it, and that must leave no new dead-letter queue behind.
         let is_new = !self.may_exist(CREATE, &queue.name).await?;
         let order = if is_new { [&dead_letters, &queue] } else { [&queue, &dead_letters] };
         let mut session = self.session(CREATE);
         for settings in order {
-            // The broker could not report that an older dead-letter queue with such a name differs.
+            // With a long non-ASCII name, a conflict ends the connection, because the broker cuts its text within a
+            // character. `create_or_inspect` would fail for an older dead-letter queue, whereas this goes on to the
+            // next variant.
             if settings.name != queue.name
                 && !Difference::is_safe_for(&settings.name)
                 && self.provide_dead_letter_queue(&mut session, CREATE, &settings.name).await?
@@ -104,7 +121,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the facts about an existing queue, unless that is known to have these settings.
+    /// Declares a queue. Returns `None` if it has these settings now. If it exists with others, or this user may not
+    /// declare it, returns its *profile*: what the broker reveals of its type and arguments.
     async fn create_or_inspect(
         &self,
         session: &mut Session<'_>,
@@ -126,7 +144,8 @@ impl Client {
         }
     }
 
-    /// Notes a queue for the restorer, and warns once about the risks of an `existing` one.
+    /// Notes a queue for the restorer, and warns once about the risks of an `existing` one. The restorer creates it
+    /// again only if it has settings of windlass, because the next declaration of another owner would fail otherwise.
     fn accept(&self, wanted: &QueueSpec, existing: Option<Profile>) {
         let queue = wanted.name();
         let own_settings = match &existing {
@@ -135,16 +154,19 @@ impl Client {
         };
         self.restorer().with_record(|record| record.calls().add_queue(queue, own_settings));
         let Some(profile) = existing else { return };
+        // The first inspection of a source starts from this profile. If it is unchanged, an earlier call has warned.
         if self.accepted().insert(queue.to_owned(), profile.clone()).as_ref() == Some(&profile) {
             return;
         }
+        // The settings in the program's own topology are deliberate.
         if self.has_declared(queue) {
             return;
         }
         if let Some(found) = &profile.declaration {
             note_missing_defaults(wanted, &found.arguments);
         }
-        // The user of a source may lack the permission to see the arguments, and could not warn of a limit that nobody chose.
+        // Sources warn of the risks of their queue, but their user may not be allowed to see its arguments. So the one
+        // risk that nobody has chosen, the broker's default delivery limit, is also reported here.
         let mut hazards = hazards_of(self, queue, &profile).into_iter();
         if let Some(hazard) = hazards.find(|hazard| hazard.risk == Risk::DefaultDeliveryLimit) {
             self.risks().report_at_creation(queue, hazard);
@@ -168,6 +190,7 @@ impl Client {
     ) -> Result<()> {
         self.restorer().prepare_exchange(exchange).await?;
         self.restorer().catch_up_on_queue(queue).await?;
+        // A binding fails with `NotFound` for either end. After this check, it means the exchange.
         self.look_up("bind", queue).await?;
         let binding = Object::Binding(BindingSpec::queue(queue, exchange, pattern));
         let mut session = self.session("bind");
@@ -192,11 +215,14 @@ impl Client {
         Ok(())
     }
 
-    /// Finds out once if an existing exchange has the settings of `bind`. Usually, an earlier process has created it.
+    /// Finds out once if an existing exchange has the settings of `bind`, as when an earlier process has created it.
+    /// Only then may the restorer create it again. AMQP cannot ask for settings, so this declares it, and sees if the
+    /// broker refuses.
     async fn compare_exchange(&self, session: &mut Session<'_>, exchange: &str) -> Result<()> {
         let is_known = self.restorer().with_record(|record| {
             record.exchange(exchange).is_some() || record.calls().owns_exchange(exchange).is_some()
         });
+        // The `amq.` exchanges belong to the broker. With a long non-ASCII name, a refusal would end the connection.
         if is_known || exchange.starts_with("amq.") || !Difference::is_safe_for(exchange) {
             return Ok(());
         }
@@ -209,7 +235,8 @@ impl Client {
         }
     }
 
-    /// Removes a binding, and those of a topology that differ from it only in their arguments.
+    /// Removes a binding, and those of a topology that differ from it only in their arguments. RabbitMQ removes a
+    /// binding only if it is given the same arguments, which the caller of `unbind` cannot pass.
     pub(in crate::drivers::rabbitmq) async fn unbind(
         &self,
         Binding { queue, exchange, pattern }: Binding<'_>,
@@ -218,7 +245,7 @@ impl Client {
         self.remove_binding(&plain).await?;
         for variant in self.restorer().with_record(|record| record.variants_of(&plain)) {
             if let Err(error) = self.remove_binding(&variant).await {
-                // The next call needs its arguments.
+                // `remove_binding` has forgotten it, but the next call of `unbind` needs its arguments.
                 self.restorer().with_record(|record| record.add(Object::Binding(variant)));
                 return Err(error);
             }
@@ -238,10 +265,16 @@ impl Client {
         self.on_channel("unbind", unbind).await
     }
 
-    /// Declares a queue of a topology, and the dead-letter queue of its defaults. Returns the variant that the broker has.
+    /// Declares a queue of a topology, and the dead-letter queue of its defaults. Returns the variant that the broker
+    /// has.
     ///
     /// It tries the [variants](QueueSpec::variants) of the queue in turn, from the safest on, until the broker accepts
-    /// one.
+    /// one. The dead-letter queue is left alone if a topology has it. Otherwise:
+    ///
+    /// | the queue | its dead-letter queue is created | if the user may not create that |
+    /// |---|---|---|
+    /// | is new | first, because it can get dead letters at once | the safest variant is skipped, with a warning |
+    /// | exists | afterwards, and only for the safest variant | each source of the queue warns |
     async fn declare_queue(
         &self,
         session: &mut Session<'_>,
@@ -253,7 +286,7 @@ impl Client {
         let dead_letters = safest.added_dead_letter_queue().filter(|name| {
             !self.has_declared(name) && topology.queues().iter().all(|other| other.name() != name)
         });
-        // As in `create_queue`, a new queue follows its dead-letter queue, and an existing one may need none.
+        // A queue with one variant has no defaults, so it is not looked up, and counts as existing.
         let is_new = variants.len() > 1 && !self.may_exist(DECLARE, &queue.name).await?;
         if let Some(name) = dead_letters.as_ref().filter(|_| is_new)
             && !self.provide_dead_letter_queue(session, DECLARE, name).await?
@@ -263,7 +296,6 @@ impl Client {
         let declared = self.declare_first(session, &variants, is_new).await?;
         let declared = declared.map_err(|(variant, error)| Object::Queue(variant.clone()).explain(error))?;
         if let Some(name) = dead_letters.as_ref().filter(|_| !is_new && *declared == safest) {
-            // If the user may not create it, each source of the queue warns.
             self.provide_dead_letter_queue(session, DECLARE, name).await?;
         }
         if is_new && *declared != safest {
@@ -331,10 +363,13 @@ impl Client {
         }
     }
 
-    /// Deletes a queue with all that windlass has created for it, except its dead-letter queue. Its wait queues go
-    /// first, because their messages would reach the next queue of this name.
+    /// Deletes a queue with all that windlass has created for it, except its dead-letter queue.
+    ///
+    /// Its *wait queues*, which hold its retries and delayed messages (`delay.rs`), go first, because their messages
+    /// would reach the next queue of this name. Their exchanges go after them, because they are found by those, so an
+    /// interrupted call can be repeated. The lock keeps other processes from creating new ones meanwhile.
     pub(in crate::drivers::rabbitmq) async fn delete_queue(&self, queue: &str) -> Result<()> {
-        // This waits for the restorer, which may need the lock.
+        // This waits for the restorer, which may need the lock, so it must come first.
         self.restorer().forget_queue(queue).await;
         let mut session = self.session(DELETE);
         session.lock(Via::Consuming, queue).await?;
@@ -359,7 +394,8 @@ impl Client {
         self.unmark_keyed(DELETE, queue).await
     }
 
-    /// Deletes the retry marker of a queue, if it has one and the user may. Otherwise, the marker expires.
+    /// Deletes the queue in which an ordered consumer of `queue` notes its attempts, if there is one and the user may.
+    /// Otherwise, it expires.
     async fn delete_retry_marker(&self, operation: &'static str, queue: &str) -> Result<()> {
         let Some(marker) = retry_marker::name(queue) else { return Ok(()) };
         let delete =
@@ -385,18 +421,22 @@ fn creation_forbidden(queue: &QueueSpec, refusal: Error) -> Error {
     Error::new(ErrorKind::Refused, CREATE).with_message(text).with_transient(false).with_source(refusal)
 }
 
-/// Returns true if the broker may accept the queue with fewer of the defaults that the `safest` variant has.
+/// Returns true if the next variant is worth a try, because the broker may have refused only a default that the
+/// `safest` one adds. A conflict in one of the program's own settings would recur with each variant.
 fn may_be_about_defaults(variant: &QueueSpec, safest: &QueueSpec, refusal: &Error, is_new: bool) -> bool {
     if lacks_permission(refusal) {
-        // A dead-letter exchange needs further permissions.
+        // For a queue with a dead-letter exchange, RabbitMQ also asks for `read` on the queue and `write` on the
+        // exchange.
         return variant.added_dead_letter_queue().is_some();
     }
     match Difference::in_refusal(&Chain(refusal).to_string()) {
         Some(difference) => safest.added_arguments().contains(&difference.setting),
-        // The broker ends the connection if such a name makes its refusal too long.
+        // With a long non-ASCII name, the broker cuts the text of a conflict within a character, which ends the
+        // connection. Only an existing queue can have a conflict.
         None if refusal.kind() == ErrorKind::Disconnected => {
             !is_new && !Difference::is_safe_for(&variant.name)
         }
+        // LavinMQ does not name the difference.
         None => is_conflict(refusal),
     }
 }

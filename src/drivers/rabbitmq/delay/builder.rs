@@ -1,12 +1,20 @@
 //! Declares the wait queues, exchanges and bindings of a [`DelayPath`] before a message takes it, and caches the
 //! results. A driver adds only its [`Commands`].
 //!
-//! Whatever lasts is declared under the [lock](lock) of the queue, after a look-up of that queue. So no message enters a wait
-//! queue that may still vanish, and nothing is created for a queue that `delete_queue` has removed.
+//! A *delay path* is the chain of *wait queues* whose TTLs delay a message on the way to its queue. `delay.rs` has the
+//! layout. It is declared in *parts*: `Back` is the last exchange with its binding to the queue, `Queue` is a wait
+//! queue with its exchanges, and `Link` binds one wait queue behind another. A *temporary* path is one classic wait
+//! queue that expires. In place of `Back`, it has `Destination`, which only checks that the queue exists.
 //!
-//! A wait queue that the broker has failed to start must be created again, even if no message needs it any more. The failure
-//! leaves a dead-letter worker behind. Unless that finds its queue within five minutes, it crashes the supervisor of all such
-//! workers on its node: <https://github.com/rabbitmq/rabbitmq-server/issues/16652>.
+//! Whatever lasts is declared under the [lock](lock) of the queue, which all processes share. RabbitMQ confirms
+//! messages for a quorum queue that it is still starting, and may then delete it, so nobody may use a wait queue until
+//! its creator has succeeded. `delete_queue` takes the same lock, so a look-up under it ensures that nothing is created
+//! for a deleted queue. Do not confuse it with the *mutex* of each queue's cache, which is local, and is taken first.
+//!
+//! A wait queue that the broker has failed to start must be created again, even if no message needs it any more. The
+//! failure leaves a dead-letter worker behind. Unless that finds its queue within five minutes, it crashes the
+//! supervisor of all such workers on its node: <https://github.com/rabbitmq/rabbitmq-server/issues/16652>. So a wait
+//! queue is *unfinished* from the first attempt until the broker has created or refused it, and a task keeps trying.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,10 +40,11 @@ const REFUSAL_TIME: Duration = Duration::from_secs(20);
 /// The time for which a source that starts or ends waits for the binding of its queue.
 const BINDING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time for which a retry waits for its declarations. The engine requeues it after 10 s, which skips its delay.
+/// The time for which a retry waits for its declarations. It must stay below the 10 s after which the engine gives up
+/// on a settlement and requeues the message, which would skip its delay.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time for which a task tries to create a wait queue that a message has asked for in vain.
+/// The time for which the task tries to create an unfinished wait queue: the five minutes of the dead-letter worker.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The pause between two attempts to reach the broker.
@@ -63,9 +72,10 @@ pub(crate) trait Commands: Locking {
 /// The origin of a message, which decides what happens if the broker cannot declare its delay path just now.
 #[derive(Clone, Copy)]
 pub(crate) enum Sender {
-    /// Waits for a lost connection for up to this time.
+    /// A call that publishes, which waits for a lost connection for up to this time.
     Publisher(Duration),
-    /// Soon gets a transient `Refused`, with which a retry waits in the process.
+    /// A consumer's retry. After at most `RETRY_TIMEOUT`, it gets a transient `Refused`, and then waits in the process
+    /// instead of the broker.
     Source,
 }
 
@@ -114,10 +124,11 @@ struct Declared {
 }
 
 impl DelayPathBuilder {
-    /// Declares the missing parts of a delay path, and calls `publish`. Repeats both once if someone has deleted a part.
+    /// Declares the missing parts of a delay path, and calls `publish`. If that finds something missing, someone has
+    /// deleted a cached part, so this clears the cache and repeats both once.
     ///
-    /// Returns `AlreadyClaimed` for the exclusive queue of another connection, unless its owner has
-    /// [claimed](Self::claim) it.
+    /// Returns `AlreadyClaimed` for the exclusive queue of another connection, because only its owner can bind it,
+    /// unless that has done so with [`claim`](Self::claim).
     pub(crate) async fn send<F: Future<Output = Result<()>>>(
         &self,
         path: &DelayPath<'_>,
@@ -141,6 +152,7 @@ impl DelayPathBuilder {
         }
     }
 
+    /// Calls `build`, and handles an unreachable or slow broker as the `sender` needs it.
     async fn build_for(
         &self,
         sender: Sender,
@@ -177,10 +189,13 @@ impl DelayPathBuilder {
         if let Some((_, error)) = failures.find(|(end, _)| start <= *end) {
             return Err(error.clone());
         }
+        // This comes before the next return, so that the task creates the wait queue even if this retry does not try.
         let begun = self.begin(path, &missing, now);
         if matches!(sender, Sender::Source) && declared.slow_until > Some(now) {
             return Err(timeout());
         }
+        // If the time runs out, this future is dropped. The broker may still be creating the queue, which stays
+        // unfinished.
         let add = Box::pin(async {
             let added = declared.add(path, &missing, commands).await;
             commands.end().await;
@@ -215,6 +230,8 @@ impl DelayPathBuilder {
         while self.unfinished.lock().is_empty() {
             self.has_unfinished.notified().await;
         }
+        // Each wait queue is unfinished while its message is still declaring it, so give that time to end. This is also
+        // the pause between two rounds of the task.
         SystemClock.sleep(RETRY_TIMEOUT).await;
         let (mut unfinished, now) = (self.unfinished.lock(), SystemClock.now());
         unfinished.retain(|_, since| now < after(*since, FINISH_TIMEOUT));
@@ -235,23 +252,26 @@ impl DelayPathBuilder {
         }
     }
 
-    /// Binds a queue again, which may have been deleted and created. The broker keeps its due messages until then.
+    /// Binds a queue to its `back` exchange again. Someone may have deleted and created the queue, which removes the
+    /// binding. The wait queues keep their due messages until it is back.
     pub(crate) async fn rebind(queue: &str, mut commands: impl Commands) -> Result<()> {
         let binding = [DelayPath::back_to(queue).back_binding()];
         match with_timeout(commands.declare(Via::Consuming, &binding)).await {
-            // No message has waited.
+            // The exchange is missing, because no message has waited yet.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             bound => bound,
         }
     }
 
-    /// Lets delayed messages reach a queue that `claim` has just created. No other connection can bind it.
+    /// Lets delayed messages reach the exclusive queue that `Broker::claim` has just created. RabbitMQ lets only the
+    /// owning connection bind it, so the owner must do that in advance for all publishers.
     pub(crate) async fn claim(queue: &str, mut commands: impl Commands) -> Result<()> {
         let path = DelayPath::back_to(queue);
         let bind = async {
             commands.declare(Via::Consuming, &path.objects(Part::Back)).await?;
-            // Wait queues and publishers of stored format 7 need their auto-delete exchange. Only its first binding is safe,
-            // because nothing deletes it until then.
+            // Wait queues and publishers of the previous stored format need their own `back` exchange, which is
+            // auto-delete. Binding one while the broker deletes it can corrupt the virtual host (see `Part`). So it is
+            // bound only if it is new, because nothing deletes it before its first binding.
             if commands.has_exchange(&path.format_7_back()).await? {
                 return Ok(());
             }
@@ -265,12 +285,15 @@ impl DelayPathBuilder {
         with_timeout(commands.delete_exchange(&DelayPath::back_to(queue).back())).await
     }
 
+    /// Returns the cache of a queue.
     fn of(&self, queue: &str) -> Arc<tokio::sync::Mutex<Declared>> {
         let mut queues = self.queues.lock();
         if let Some(declared) = queues.get(queue) {
             return Arc::clone(declared);
         }
-        // A sweep before each growth costs no more than the growth. Each message needs one of these parts.
+        // Drop idle caches only when the map is about to grow, which costs no more than growing does. Each message
+        // renews `Back` or `Destination`, so a cache that trusts neither is idle. One that a call still holds must
+        // stay, or two calls would have different mutexes.
         if queues.len() == queues.capacity() {
             let now = SystemClock.now();
             let is_in_use = |found: &Declared| {
@@ -289,16 +312,26 @@ impl Declared {
         self.at.get(&part).is_some_and(|at| now < after(*at, part.trusted_for()))
     }
 
-    /// Declares the `missing` parts of a delay path, and notes the result of each.
+    /// Declares the `missing` parts of a delay path, and notes the result of each. They are in the order of
+    /// `DelayPath::parts`. The first step depends on them:
+    ///
+    /// | path | missing | first step | under the lock |
+    /// |---|---|---|---|
+    /// | temporary | `Destination`, and perhaps more | look up the queue | no |
+    /// | temporary | only its wait queue | none | no |
+    /// | lasting | only `Back` | bind the queue again | only if that finds something missing |
+    /// | lasting | anything else | look up the queue, and declare `Back` | yes, until the caller calls `end` |
     async fn add(
         &mut self,
         path: &DelayPath<'_>,
         missing: &[Part],
         commands: &mut impl Commands,
     ) -> Result<()> {
+        // This must come before the lock, because restoring the queue may need it, too.
         commands.catch_up().await?;
         let creates_quorum_queue =
             !path.is_temporary() && missing.iter().any(|part| matches!(part, Part::Queue(..)));
+        // RabbitMQ closes the whole connection if it fails to start a quorum queue, which must not hit the consumers.
         let via = if creates_quorum_queue { Via::Separate } else { Via::Consuming };
         match missing {
             [Part::Destination, ..] => {
@@ -306,7 +339,8 @@ impl Declared {
             }
             _ if path.is_temporary() => {}
             [Part::Back] => return self.note(Part::Back, renew_back(path, commands).await),
-            // Even a recent exchange may have ended with an earlier queue of this name.
+            // `Back` is declared even if it is cached, because `delete_queue` may have removed it with an earlier queue
+            // of this name.
             _ => self.note(Part::Back, lock_and_declare_back(path, via, commands).await)?,
         }
         for &part in missing.iter().filter(|part| !matches!(part, Part::Destination | Part::Back)) {
@@ -341,11 +375,12 @@ impl Declared {
     }
 }
 
-/// Returns true if this process can bind the queue, and `Unroutable` if that is missing.
+/// Looks up the queue at the end of the path. Returns false if it is exclusive to another connection, so that this
+/// process cannot bind it, and `Unroutable` if it is missing.
 async fn find_destination(path: &DelayPath<'_>, commands: &mut impl Commands) -> Result<bool> {
     match commands.look_up().await {
         Err(error) if error.kind() == ErrorKind::AlreadyClaimed => Ok(false),
-        // A connect does not find a virtual host.
+        // `NotFound` from a connect is about the virtual host, and stays as it is.
         Err(error) if error.kind() == ErrorKind::NotFound && error.operation() != "connect" => {
             Err(Error::new(ErrorKind::Unroutable, "publish").with_context("queue", path.queue))
         }
@@ -353,7 +388,8 @@ async fn find_destination(path: &DelayPath<'_>, commands: &mut impl Commands) ->
     }
 }
 
-/// Repeats the binding of the queue. That needs no lock, because it ends with the queue.
+/// Repeats the binding of the queue to `back`. That needs no lock, because a binding ends with its queue, and so cannot
+/// stay behind after `delete_queue`.
 async fn renew_back(path: &DelayPath<'_>, commands: &mut impl Commands) -> Result<()> {
     match commands.declare(Via::Consuming, &[path.back_binding()]).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -365,10 +401,14 @@ async fn renew_back(path: &DelayPath<'_>, commands: &mut impl Commands) -> Resul
     }
 }
 
+/// Takes the lock, and leaves it held for the parts that follow. For the exclusive queue of another connection, it only
+/// checks that the owner has declared `back`.
 async fn lock_and_declare_back(path: &DelayPath<'_>, via: Via, commands: &mut impl Commands) -> Result<()> {
     // A missing queue is not worth a lock and its connection.
     find_destination(path, commands).await?;
     lock::acquire(commands, via, DECLARE_WAIT_QUEUE, path.queue).await?;
+    // Look again, because the last holder of the lock may have deleted the queue. An exclusive queue can be bound only
+    // on the connection that consumes it.
     if find_destination(path, commands).await? {
         commands.declare(Via::Consuming, &path.objects(Part::Back)).await
     } else if commands.has_exchange(&path.back()).await? {

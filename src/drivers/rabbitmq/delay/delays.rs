@@ -1,15 +1,20 @@
 //! The delays that wait queues have, and those that add up to the delay of a message.
 //!
-//! Each [`Delay`] is a part of the name of a wait queue. So these tables are a stored format: the tools and
-//! `delete_queue` do not find a wait queue whose delay is missing here.
+//! A *wait queue* holds each message for one fixed TTL, and a message passes several in turn (see `delay.rs`). Each is
+//! a quorum queue that stays, so a small set of delays has to serve all messages.
+//!
+//! Each [`Delay`] is a part of the name of a wait queue, and AMQP cannot list queues. So these tables are a stored
+//! format: the tools and `delete_queue` do not find a wait queue whose delay is missing here.
 
 use std::fmt;
 use std::time::Duration;
 
-/// The delays below a second, in milliseconds. Each is at most twice the next, so some of them add up to any number.
+/// The delays below a second, in milliseconds. Each is at most twice the next, so `split` reaches any number without
+/// using one twice.
 const SHORT: [u64; 12] = [500, 300, 200, 100, 50, 30, 20, 10, 5, 3, 2, 1];
 
-/// The exponent of the longest delay. From a second on, the delays are powers of two.
+/// The exponent of the longest delay. From a second on, the delays are powers of two, in seconds. Their sum must reach
+/// `LONGEST`.
 const LONGEST_POWER: u32 = 28;
 
 /// The further delays, in seconds, that retry policies often have. Each wait queue that a message passes costs the broker
@@ -17,7 +22,7 @@ const LONGEST_POWER: u32 = 28;
 const ROUND: [u64; 13] = [3_600, 1_800, 900, 600, 300, 120, 60, 30, 20, 15, 10, 5, 3];
 
 /// The longest delay of a message, in milliseconds. RabbitMQ accepts times of up to ten years, and a temporary wait
-/// queue must outlast its delay.
+/// queue expires 60 s after its delay, which is `UNUSED` in `delay.rs`.
 const LONGEST: u64 = 315_360_000_000 - 60_000;
 
 /// The time for which a wait queue keeps each message.
@@ -34,9 +39,11 @@ impl Delay {
         all
     }
 
-    /// Returns different delays, longest first, whose sum exceeds `delay` by at most the [`tolerance`].
+    /// Returns different delays, longest first, whose sum is at least `delay`, and exceeds it by at most the
+    /// [`tolerance`].
     ///
-    /// The broker would stop a message that reaches a wait queue for the second time.
+    /// None may occur twice, because RabbitMQ takes a message that expires into the same queue again for a loop, and
+    /// stops it.
     pub(super) fn split(delay: Duration) -> Vec<Self> {
         let mut rest = whole_millis(delay);
         let tolerance = tolerance(rest);
@@ -45,6 +52,7 @@ impl Delay {
         }
         let mut delays = Vec::new();
         for millis in summands() {
+            // A summand may exceed the rest by the tolerance. It is then the last one, and saves the smaller ones.
             if rest > 0 && millis <= rest + tolerance {
                 delays.push(Self { millis });
                 rest = rest.saturating_sub(millis);
@@ -53,7 +61,9 @@ impl Delay {
         delays
     }
 
-    /// Rounds a delay up within the [`tolerance`], so that similar ones share a wait queue.
+    /// Returns one delay for a temporary wait queue, which a message passes alone. Rounds up within the [`tolerance`],
+    /// so that similar delays share a wait queue. The result need not be in the tables, because such a queue deletes
+    /// itself.
     pub(super) fn at_least(delay: Duration) -> Self {
         let wanted = whole_millis(delay);
         let unit = [500, 100, 50, 10, 5].into_iter().find(|unit| *unit <= tolerance(wanted)).unwrap_or(1);

@@ -1,5 +1,38 @@
 //! Decides where the dead letters of a source go: through the dead-letter exchange of their queue, or to a queue. Does
-//! no I/O.
+//! no I/O. The AMQP 0-9-1 driver and the memory broker use it.
+//!
+//! A *dead letter* is a message on which a consumer has given up. RabbitMQ silently drops a rejected message that it
+//! cannot route, so the source publishes a copy instead, and has to choose the place itself.
+//!
+//! - The *origin* is the queue that the source consumes.
+//! - The *rule* is the origin's `x-dead-letter-exchange`, with its optional `x-dead-letter-routing-key`. The *default
+//!   exchange* has an empty name, and delivers to the queue that the key names.
+//! - The *routes* are the exchanges, queues and bindings that this program has declared. AMQP shows neither policies
+//!   nor the bindings of other programs, so the broker may have more.
+//!
+//! The source options `dead_letter_queue` (`is_chosen`) and `native_dead_letters` (`is_native`) combine with the rule:
+//!
+//! | `is_chosen` | `is_native` | the origin's rule | `rule` is | a letter is first offered to | must exist at the start |
+//! |---|---|---|---|---|---|
+//! | no | no | none | `None` | `queue` | nothing |
+//! | no | yes | none | `None` | `queue` | see `lacks_native_destination` |
+//! | no | no | default exchange | kept | the queue in the key | nothing |
+//! | no | yes | default exchange | kept | the queue in the key | the queue in the key |
+//! | no | either | named exchange | kept | the exchange | nothing |
+//! | yes | no | any | `None` | `queue` | `queue` |
+//! | yes | yes | none, or default exchange | `None` | `queue` | `queue` |
+//! | yes | yes | named exchange | kept | the exchange | `queue` |
+//!
+//! In the last row, the program tells us that `queue` is the queue behind the exchange. In each row, `queue` gets the
+//! letters that cannot follow the rule.
+//!
+//! For each letter, the caller must do this, in this order:
+//!
+//! 1. Call `route`, and publish there if it returns a route.
+//! 2. Call `note`, with true only if that publish has reached a queue.
+//! 3. Otherwise, publish to `queue`. A route is no promise that any queue is bound, so the letter would be lost without
+//!    this step.
+//! 4. Call `destination` to report the place. It reads what `note` has stored.
 
 use std::collections::BTreeSet;
 
@@ -11,18 +44,23 @@ use crate::broker::topology::standard::{DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY};
 use crate::message::{Headers, Message};
 use crate::source::{Destination, SourceOptions};
 
-/// The number of dead letters whose destination is remembered. The log asks for it right after the settlement.
+/// The number of dead letters for which `note` keeps its result. `destination` is called right after a letter is
+/// settled, so older ones are not needed. For a forgotten letter, it only reports the wrong place.
 const REMEMBERED: usize = 4_096;
 
 /// The destination of the dead letters of a source.
 pub(crate) struct DeadLetterPlan {
     origin: String,
-    /// Gets the dead letters that do not follow `rule`.
+    /// The chosen queue, or else the default, usually `<origin>.dlq`. Gets the dead letters that do not follow `rule`.
+    /// With both `is_chosen` and `is_native`, it is also taken to be the queue behind the rule's exchange.
     pub(crate) queue: String,
     /// True if the program has named `queue`, so that it is never created.
     pub(crate) is_chosen: bool,
-    /// True if the program has asked for the rule of the broker, also where no topology shows it.
+    /// True if the program has asked to follow the origin's dead-letter exchange, even if it has not declared the
+    /// origin itself. If its user may publish no copy, the driver may then reject the message instead. Always false if
+    /// the origin is itself a dead-letter queue.
     pub(crate) is_native: bool,
+    /// `None` if the origin has no rule, or if `new` has discarded it: see the table above.
     rule: Option<Rule>,
     /// The ids of the last dead letters that have followed `rule`.
     routed: Mutex<LruCache<String, ()>>,
@@ -40,7 +78,7 @@ impl Rule {
         Some(Self { exchange: text(DEAD_LETTER_EXCHANGE)?, key: text(DEAD_LETTER_KEY) })
     }
 
-    /// Returns the queue that the key names for the default exchange.
+    /// Returns the queue that the key names, if the exchange is the default one. `None` for a named exchange.
     fn queue(&self) -> Option<&str> {
         self.key.as_deref().filter(|_| self.exchange.is_empty())
     }
@@ -62,11 +100,13 @@ impl Rule {
 /// What becomes of a message behind a dead-letter exchange, as far as the routes show.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    /// No queue passes it back, or into a dead end.
+    /// The routes show neither a loop nor a loss. That includes an exchange behind which they show no queue at all.
     Kept,
-    /// It can return to the origin, as in a retry loop.
+    /// It can return to the origin, and so would fail there for ever. That happens in a *retry loop*, which other
+    /// clients build from a dead-letter exchange and a queue whose TTL sends each message back.
     Returns,
-    /// After its TTL, a queue passes it to an exchange that leads to no known queue.
+    /// It reaches a queue with a TTL, whose own dead-letter exchange leads to no known queue. So it would be deleted
+    /// when it expires.
     Dropped,
 }
 
@@ -79,11 +119,14 @@ impl DeadLetterPlan {
         options: &SourceOptions,
         arguments: Option<&Headers>,
     ) -> Self {
+        // True if the origin is itself the dead-letter queue, as when a program consumes `orders.dlq`. Its letters then
+        // stay in `queue`, so both its rule and `native_dead_letters` are ignored.
         let has_dead_letters = options.dead_letters_of(origin) == origin;
         let is_chosen = options.dead_letter_queue.is_some();
         let is_native = options.native_dead_letters && !has_dead_letters;
-        // A chosen queue replaces the queue's own rule, unless `native_dead_letters` asks for its named exchange. A rule
-        // for the default exchange must name another queue than the origin.
+        // A chosen queue replaces the rule, unless `native_dead_letters` asks for a named exchange. A rule for the
+        // default exchange counts only if its key names another queue than the origin, to which the letter would
+        // otherwise return.
         let applies = |rule: &Rule| match rule.exchange.as_str() {
             "" => !is_chosen && rule.queue().is_some_and(|queue| queue != origin),
             _ => !is_chosen || is_native,
@@ -98,13 +141,15 @@ impl DeadLetterPlan {
         }
     }
 
-    /// Returns the dead-letter queue that must exist, because an option relies on it.
+    /// Returns the dead-letter queue that an option relies on. The source must not open while it is missing.
     pub(crate) fn required_queue(&self) -> Option<&str> {
         let named = self.rule.as_ref().and_then(Rule::queue).filter(|_| self.is_native);
         if self.is_chosen { Some(&self.queue) } else { named }
     }
 
-    /// Returns true if `native_dead_letters` is set, but neither an argument nor an option shows a destination.
+    /// Returns true if `native_dead_letters` is set, but neither an argument nor an option shows a destination. The
+    /// exchange may come from a policy, or be hidden from this user. The RabbitMQ driver then opens the source only if
+    /// `queue` exists.
     pub(crate) fn lacks_native_destination(&self) -> bool {
         self.is_native && !self.is_chosen && self.rule.is_none()
     }
@@ -115,13 +160,18 @@ impl DeadLetterPlan {
         self.rule.as_ref().map(|rule| rule.exchange.as_str())
     }
 
-    /// Returns the exchange and the key with which to publish a dead letter. `None` if it goes to [`queue`](Self::queue).
+    /// Returns the exchange and the key with which to publish a dead letter, or `None` if it goes to
+    /// [`queue`](Self::queue). If the publish reaches no queue, the caller must fall back to `queue`, too.
     pub(crate) fn route<'a>(
         &'a self,
         letter: &'a Message,
         routes: &impl Routes,
     ) -> Option<(&'a str, &'a str)> {
+        // The rule of a queue from `create_queue` names `queue` itself. `None` leads to the same place, but by the
+        // caller's fallback, which creates that queue if it is missing.
         let rule = self.rule.as_ref().filter(|rule| rule.queue() != Some(&self.queue))?;
+        // As the broker would, keep the original routing key. A message without a route came through the default
+        // exchange, so its key was the name of the origin.
         let key = rule.key_for(letter.route().map_or(&self.origin, |route| &route.key));
         let is_kept = self.fate(routes, &rule.exchange, key, letter.headers()) == Fate::Kept;
         (is_kept && !self.is_retry_loop(routes, rule)).then_some((&rule.exchange, key))
@@ -136,9 +186,11 @@ impl DeadLetterPlan {
             .any(|key| self.fate(routes, &rule.exchange, rule.key_for(key), &no_headers) == Fate::Returns)
     }
 
-    /// Follows a message through each queue that may dead-letter it again.
+    /// Follows a message from `exchange` to its queues, and on through the dead-letter exchange of each. `Returns`
+    /// takes precedence over `Dropped`, and that over `Kept`.
     ///
-    /// Any of those queues may return it, because its TTL need not be an argument: a policy can set it, too.
+    /// Each queue with such an exchange is followed, because a policy can give it a TTL that its arguments do not show.
+    /// `Dropped` needs a TTL that they do show.
     fn fate(&self, routes: &impl Routes, exchange: &str, key: &str, headers: &Headers) -> Fate {
         let mut fate = Fate::Kept;
         let mut visited = BTreeSet::new();
@@ -164,7 +216,9 @@ impl DeadLetterPlan {
         fate
     }
 
-    /// Returns the queue in which tools look for dead letters: the one behind the exchange, if `routes` show exactly one.
+    /// Returns the queue in which tools, such as a listing or a redrive, look for dead letters. They read only one
+    /// queue. That is the one behind the exchange, if no option names one and `routes` show exactly one. Otherwise, it
+    /// is `queue`.
     pub(crate) fn queue_for_tools(&self, routes: &impl Routes) -> String {
         let rule = match &self.rule {
             Some(rule) if !self.is_chosen && !self.is_retry_loop(routes, rule) => rule,
@@ -184,7 +238,12 @@ impl DeadLetterPlan {
         }
     }
 
-    /// Returns keys that the messages of the origin can have. A pattern stands for the keys that it matches.
+    /// Returns samples of the routing keys that messages in the origin can have, for the checks that have no message at
+    /// hand:
+    ///
+    /// - the keys of the bindings of `exchange`, if a message with that key can reach the origin;
+    /// - the keys of the origin's own bindings, where a pattern such as `order.*` is used as a key itself;
+    /// - the name of the origin, which is the key of a message from the default exchange.
     fn possible_keys(&self, routes: &impl Routes, exchange: &str) -> BTreeSet<String> {
         let incoming = routes.bindings_of_queue(&self.origin);
         let can_arrive =
@@ -194,7 +253,8 @@ impl DeadLetterPlan {
         bindings.map(|binding| binding.key.clone()).chain([self.origin.clone()]).collect()
     }
 
-    /// Notes whether a dead letter has taken its [route](Self::route).
+    /// Notes for `destination` whether a dead letter has reached a queue by its [route](Self::route). False clears an
+    /// earlier result for the same message id.
     pub(crate) fn note(&self, letter: &Message, is_routed: bool) {
         let mut routed = self.routed.lock();
         if is_routed {
@@ -204,7 +264,10 @@ impl DeadLetterPlan {
         }
     }
 
-    /// Returns the place to which a dead letter has just gone. An option can name the queue behind the exchange.
+    /// Returns the place to which a dead letter has just gone, for logs and reports. Call `note` first.
+    ///
+    /// With `is_chosen`, that is always `queue`: a letter that took the exchange has gone there, too, according to the
+    /// program.
     pub(crate) fn destination(&self, letter: &Message) -> Destination {
         match &self.rule {
             Some(rule) if !self.is_chosen && self.routed.lock().contains_key(letter.id()) => {

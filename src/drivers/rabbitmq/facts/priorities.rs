@@ -1,5 +1,8 @@
 //! Which priorities each type of RabbitMQ queue honours, and the refusals of the others.
 //!
+//! RabbitMQ accepts any priority from 0 to 255, and silently ignores or lowers one for which the queue has no *level*,
+//! that is, no rank of its own in the delivery order. windlass refuses such a publish, so that the program finds out.
+//!
 //! Only the arguments of a queue and the release of the broker decide, because no policy can change the levels.
 
 use crate::error::{Error, ErrorKind, Result};
@@ -60,6 +63,7 @@ impl Levels {
             Self::Classic(0) | Self::UnsortedQuorum | Self::Stream => return None,
             Self::Classic(max) => (0, 0, max),
             Self::Quorum => (0, QUORUM_DEFAULT, QUORUM_MAX),
+            // The two levels: up to 4 is normal, and from 5 on is high.
             Self::TwoLevelQuorum => (QUORUM_DEFAULT, QUORUM_DEFAULT, QUORUM_DEFAULT + 1),
         };
         Some(PriorityScale { lowest, default, highest })
@@ -73,6 +77,9 @@ impl Levels {
     }
 
     /// Returns the reason why the queue cannot honour a priority above 0, with the fix.
+    ///
+    /// `is_own` is true if the program has called `Message::with_priority`, which asks to go before the messages
+    /// without a priority. It is false for a raw number from `Properties`, or from a received message.
     fn obstacle(self, priority: u8, is_own: bool) -> Option<String> {
         Some(match self {
             Self::Classic(0) => format!(
@@ -88,7 +95,7 @@ impl Levels {
                 "is a quorum queue, which has no level for priority {priority}; use at most {QUORUM_MAX}, or \
                  declare a classic queue with `max_priority`"
             ),
-            // The queue has these levels, so other publishers and `Properties` may use them.
+            // The queue has the levels 1 to 4, so a raw number may use them. But none of them is above the default.
             Self::Quorum if is_own && priority <= QUORUM_DEFAULT => format!(
                 "is a quorum queue, in which a message without a priority counts as {QUORUM_DEFAULT}, so priority \
                  {priority} would not go first; give urgent messages 5 or more, or set a low priority on purpose with \
@@ -110,9 +117,13 @@ impl Levels {
     }
 }
 
-/// Returns the priority that a queue must honour to accept this message.
+/// Returns the priority that a queue must honour to accept this message. `None` if the message must never be refused
+/// for it:
 ///
-/// Some clients set 0 on every message, and nobody could remove the priority of a copy or a dead letter.
+/// - The priority is 0, which clients such as Spring set on every message.
+/// - The message is stored in an outbox, so its priority is meant for a later queue. `priority_in_queue` is then 0.
+/// - It is a dead letter, or a *copy*: a stored message that a redrive, a move or an import publishes again. No program
+///   could remove the priority of these, so a refusal would strand them.
 pub(crate) fn demanded_priority(message: &Message) -> Option<u8> {
     Some(message.priority_in_queue())
         .filter(|priority| *priority > 0 && !message.is_copy() && DeadLetter::of(message).is_none())

@@ -1,11 +1,20 @@
-//! Finds out the type and the arguments of an existing queue.
+//! Finds out the type and the arguments of an existing queue, and returns them as a `Profile`.
 //!
-//! AMQP 0-9-1 has no command for this, but the broker's errors name them. Each command for RabbitMQ has an invalid
-//! argument, so it can create neither a queue nor a consumer. Other products, such as LavinMQ, name nothing in their errors.
+//! AMQP 0-9-1 has no command for this, so it provokes errors that name them. It tries three ways in turn:
 //!
-//! The search declares the queue with a *guess*. The broker refuses that and names the first difference, which corrects the
-//! guess, until it accepts one. The invalid argument is the *guard*. Other products allow none, so there a declaration can
-//! create a queue that was deleted just now.
+//! 1. The *search* declares the queue with a *guess*. RabbitMQ refuses that and names the first difference, which
+//!    corrects the guess, until it accepts one. That needs the `configure` permission. Without it, the arguments are
+//!    *hidden*.
+//! 2. A consumer with an invalid argument needs only `read`, and never starts. Its refusal can show the type of the queue.
+//! 3. Other products, such as LavinMQ, name nothing in their errors. There, a few usual declarations are tried as a
+//!    whole.
+//!
+//! An inspection must change nothing, but a declaration creates a queue that was deleted just now. So each guess has an
+//! invalid argument, the *guard*, for which RabbitMQ refuses a new queue, and which it ignores for an existing one.
+//! Only the third way has none.
+//!
+//! The broker logs each refusal as an error, so the search starts from the best guess that it has. The texts that this
+//! file matches are those of the broker.
 
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
 
@@ -24,7 +33,8 @@ use crate::source::Risk;
 /// A value that is no number, no age and no offset. The broker's parser for ages needs a digit at the start.
 const INVALID: &str = "0 (windlass inspects the queue)";
 
-/// An argument that the broker checks for a new queue, but compares only for a stream.
+/// The guard. RabbitMQ validates this argument for a new queue, but compares it with an existing one only if that is a
+/// stream. So a difference in it also reveals a stream.
 const GUARD: &str = "x-max-age";
 
 /// The refusals of a consumer by which a stream shows, on RabbitMQ and on LavinMQ.
@@ -67,8 +77,10 @@ pub(in crate::drivers::rabbitmq) async fn inspect_after(
     Inspector { client, operation, queue: &refused.name, first_guess }.run(None).await
 }
 
-/// Returns the hazards of a queue with this profile. The settings in the program's topology are deliberate, but nobody
-/// has chosen the broker's default.
+/// Returns the *hazards* of a queue with this profile: the settings that can lose or delay messages, for a warning.
+///
+/// The settings of a queue in the program's own topology are deliberate. So only the broker's default delivery limit is
+/// reported for it, which nobody has chosen.
 pub(in crate::drivers::rabbitmq) fn hazards_of(
     client: &Client,
     queue: &str,
@@ -101,6 +113,7 @@ impl Inspector<'_> {
         let expected = known.and_then(|known| known.declaration.as_ref()).or(declared.as_ref());
         let declaration = self.declaration(expected).await?;
         let version = self.client.consuming().version();
+        // Nothing has changed, so skip the consumers below, whose refusals the broker would log.
         if let Some(known) = known
             && declaration.is_some()
             && (&known.declaration, known.version) == (&declaration, version)
@@ -111,11 +124,15 @@ impl Inspector<'_> {
         match profile.text("x-queue-type") {
             Some("classic") => profile.kind = Kind::Classic,
             Some("quorum") => profile.kind = Kind::Quorum,
-            // The arguments are hidden. If the broker checks those of a consumer, a refusal below can still show the type.
+            // The arguments are hidden. If the broker checks those of a consumer, a refusal below can still show the
+            // type. If not, RabbitMQ reveals nothing more, and another product gets the third way.
             _ if self.checks_consumer_arguments().await? => {}
             _ if self.client.consuming().open().await?.is_rabbitmq() => return Ok(profile),
             _ => return Ok(Profile::of_other_product(self.usual_declaration().await?)),
         }
+        // Find out whether a requeue counts towards the delivery limit, as it does in a quorum queue before RabbitMQ
+        // 4.3. The release decides if both it and the type are known. Otherwise, ask, unless the queue has no limit
+        // within reach. `counts_requeues` starts as true, which is the safe assumption.
         if profile.kind == Kind::Quorum && version.is_some() {
             profile.counts_requeues = !profile.is_new_quorum_queue();
         } else if !profile.is_unlimited() {
@@ -129,6 +146,7 @@ impl Inspector<'_> {
                 profile.kind = Kind::Quorum;
             }
         }
+        // A classic queue has no delivery limit.
         profile.counts_requeues &= profile.kind != Kind::Classic;
         Ok(profile)
     }
@@ -149,7 +167,7 @@ impl Inspector<'_> {
         Ok(None)
     }
 
-    /// Returns the refusal of a declaration.
+    /// Returns the refusal of a declaration, or `None` if the broker accepts it. Adds no guard: `compare` does that.
     async fn declare(&self, guess: &Declaration) -> Result<Option<String>> {
         let Declaration { durable, auto_delete, ref arguments } = *guess;
         let options = QueueDeclareOptions { durable, auto_delete, ..QueueDeclareOptions::default() };
@@ -161,6 +179,7 @@ impl Inspector<'_> {
 
     /// Returns `None` if the broker does not reveal the declaration.
     async fn declaration(&self, known: Option<&Declaration>) -> Result<Option<Declaration>> {
+        // With a long non-ASCII name, the broker cuts its refusal within a character, which ends the connection.
         if !Difference::is_safe_for(self.queue) {
             return Ok(None);
         }
@@ -177,18 +196,22 @@ impl Inspector<'_> {
         Ok(found)
     }
 
-    /// Starts the search from the last queue of another program. The broker logs each difference as an error, and the
-    /// queues of one service tend to be alike.
+    /// Starts the search from the last *foreign* queue, which is one with other settings than windlass's own. The
+    /// queues of one service tend to be alike, so that saves refusals. `None` makes the caller search from
+    /// `first_guess`.
     async fn search_from_last_foreign(&self) -> Result<Option<Declaration>> {
         let is_own = self.client.restorer().with_record(|record| record.calls().has_queue(self.queue));
         let Some(last) = self.client.last_foreign().clone().filter(|_| !is_own) else { return Ok(None) };
         let mut guess = last.clone();
-        // With `quorum_queue.property_equivalence.relaxed_checks_on_redeclaration`, a quorum queue would pass as classic.
+        // Always guess quorum. With `quorum_queue.property_equivalence.relaxed_checks_on_redeclaration`, the broker
+        // would accept the guess "classic" for a quorum queue, too.
         guess.arguments.insert("x-queue-type", "quorum");
-        // A queue that dead-letters as those of `create_queue` do is closer to the first guess.
+        // The queues of `create_queue` dead-letter through the default exchange. If this one turns out to do that,
+        // unlike `last`, give up, because `first_guess` is closer.
         let seems_own = |queue: &Declaration| queue.text(DEAD_LETTER_EXCHANGE) == Some("");
         let found = self.search(guess, |guess| seems_own(&last) || !seems_own(guess)).await?;
-        // Another type does not compare all of these arguments, so the queue may lack some.
+        // RabbitMQ compares only the arguments that the type of the queue knows. If that is not the type of `last`, the
+        // accepted guess may have arguments of `last` that the queue lacks.
         Ok(found.filter(|found| found.is_quorum() == last.is_quorum()))
     }
 
@@ -208,7 +231,8 @@ impl Inspector<'_> {
         Ok(None)
     }
 
-    /// Returns the refusal of a declaration that cannot create a queue. Fails for a stream.
+    /// Declares the queue with the guard, so that it cannot be created. Returns the refusal, or `None` if the guess is
+    /// right. Fails for a stream.
     async fn compare(&self, guess: &Declaration) -> Result<Option<String>> {
         let mut guarded = guess.clone();
         guarded.arguments.insert(GUARD, INVALID);
@@ -230,7 +254,8 @@ impl Inspector<'_> {
         Ok(refusal.contains("invalid arg 'x-priority'"))
     }
 
-    /// Returns the refusal of a consumer for which this argument and the offset are invalid.
+    /// Returns the refusal of a consumer for which this argument and the offset are invalid, or an empty text if the
+    /// broker accepts it. Each type of queue checks only the arguments that it knows, and a stream knows the offset.
     async fn consume_with(&self, argument: &str) -> Result<String> {
         let arguments = table([(argument, text(INVALID)), ("x-stream-offset", text(INVALID))]);
         let consume = async |channel: &Channel| {
@@ -259,11 +284,13 @@ pub(in crate::drivers::rabbitmq) fn declaration_of(queue: &QueueSpec) -> Declara
     Declaration { durable: queue.durable, auto_delete: queue.auto_delete, arguments }
 }
 
-/// Adopts the difference in a refusal. Returns `None` if there is none, or if the broker has cut the text.
+/// Adopts the difference in a refusal. Returns `None` if the search cannot go on: the text names no difference, the
+/// broker has cut off the value at its limit of 255 bytes, or the guess lacks the argument that is to be removed.
 fn correct(guess: &mut Declaration, refusal: &str) -> Option<()> {
     let Difference { setting, current } = Difference::in_refusal(refusal)?;
+    // The queue does not dead-letter as guessed. So it is unlikely to have the arguments that go with the guessed
+    // exchange, and each would cost a refusal.
     if setting == DEAD_LETTER_EXCHANGE {
-        // The queue is unlikely to have the arguments that go with that exchange, and each would cost a refusal.
         for argument in AT_LEAST_ONCE.map(|(name, _)| name).into_iter().chain([DEAD_LETTER_KEY]) {
             guess.arguments.remove(argument);
         }
@@ -272,7 +299,8 @@ fn correct(guess: &mut Declaration, refusal: &str) -> Option<()> {
         ("durable", _) => guess.durable = !guess.durable,
         ("auto_delete", _) => guess.auto_delete = !guess.auto_delete,
         ("x-queue-type", Current::Absent) => drop(guess.arguments.insert(setting, "classic")),
-        // A queue with a long name may have no exchange, which the next declaration shows.
+        // A long name can push the current exchange out of the text. Then guess that there is none, which the next
+        // declaration tests.
         (_, Current::Absent) | (DEAD_LETTER_EXCHANGE, Current::CutOff) => {
             drop(guess.arguments.remove(setting)?)
         }

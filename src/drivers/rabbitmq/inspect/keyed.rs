@@ -1,7 +1,9 @@
 //! Finds out whether a queue is keyed, also for a user who may not see its arguments.
 //!
-//! The arguments decide. RabbitMQ reveals them only to a user who may configure the queue, so `create_keyed_queue` also
-//! declares an unused exchange as a marker for the others.
+//! A *keyed* queue keeps the order of each message key (see `facts/keyed.rs`), so its consumers and publishers must
+//! know that. The arguments decide. But RabbitMQ reveals them only to a user who may configure the queue, and the
+//! `Profile` of any other has no `declaration`. So `create_keyed_queue` also declares an unused exchange as a *marker*,
+//! whose existence the others can test with a passive declaration.
 
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions};
@@ -15,7 +17,11 @@ use crate::drivers::rabbitmq::connect::difference::Difference;
 use crate::drivers::rabbitmq::message::short;
 use crate::error::{Chain, ErrorKind, Escaped, Result};
 
-/// Returns `None` if the name is too long. Users who may retry messages have the permissions for it.
+/// Returns the name of the marker. It is a stored format, and has `.wait.` so that the permissions for retries cover
+/// it.
+///
+/// `None` if it is too long for AMQP, or is a long non-ASCII name, for which an error of the broker could end the
+/// connection.
 fn marker_of(queue: &str) -> Option<ShortString> {
     let name = format!("{queue}.wait.keyed");
     short("the exchange name", &name).ok().filter(|_| Difference::is_safe_for(&name))
@@ -28,6 +34,8 @@ impl Client {
     }
 
     /// Returns true if a queue with this profile is known to be keyed.
+    ///
+    /// The profile takes precedence over the marker, which stays behind if someone replaces the queue without windlass.
     pub(in crate::drivers::rabbitmq) async fn is_keyed(
         &self,
         operation: &'static str,
@@ -37,6 +45,7 @@ impl Client {
         if profile.obstacle_to_keys().is_some() {
             return Ok(false);
         }
+        // Visible arguments without an obstacle are those of a keyed queue.
         if profile.declaration.is_some() || self.has_created_keyed(queue) {
             return Ok(true);
         }
@@ -81,7 +90,8 @@ impl Client {
     }
 }
 
-/// Returns false if the marker or a permission for it is missing. A source that needs the marker warns by itself.
+/// Returns false if the marker or a permission for it is missing. That is no error, because the marker is optional. A
+/// source that cannot tell whether its queue is keyed warns at the first message with a key.
 fn is_accepted(queue: &str, reply: Result<()>) -> Result<bool> {
     match reply {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Refused) => {

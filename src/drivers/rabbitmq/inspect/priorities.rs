@@ -1,7 +1,9 @@
 //! Inspects a queue before a message with a priority is published to it, over AMQP 0-9-1.
 //!
-//! The shared [`PriorityGuard`](crate::drivers::rabbitmq::rules::priority_guard::PriorityGuard) caches the result, and
-//! refuses a priority that the queue would ignore.
+//! RabbitMQ silently ignores a priority for which a queue has no level, and a priority would reorder a *keyed* queue,
+//! which keeps the order of each message key. This file finds out both, from the type and the arguments of the queue
+//! (its `Profile`). The shared [`PriorityGuard`](crate::drivers::rabbitmq::rules::priority_guard::PriorityGuard) caches
+//! the result, and refuses the message if necessary.
 
 use std::sync::Arc;
 
@@ -34,10 +36,12 @@ impl Client {
             .await
     }
 
+    /// `previous` is the guard's last result for this queue. Starting from it avoids refusals, which the broker logs.
     async fn inspect_priorities(&self, queue: &str, previous: Option<Arc<Inspected>>) -> Result<Inspected> {
         if let Some(declaration) = self.own_exclusive_queue(queue) {
             return Ok(Inspected::Queue { profile: Profile::exclusive(declaration, None), is_keyed: false });
         }
+        // After a lost connection, the queue may be missing until the restorer has declared it again.
         self.restorer().catch_up_on_queue(queue).await?;
         let inspected = match previous.as_deref() {
             Some(Inspected::Queue { profile, .. }) => {
@@ -46,7 +50,10 @@ impl Client {
             _ => inspect(self, OPERATION, queue).await,
         };
         let profile = match inspected {
+            // An inspection refuses only a stream with this kind.
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Inspected::Stream),
+            // The queue is exclusive to another connection, or this user may only publish. Neither must stop the
+            // publish.
             Err(error) if error.kind() == ErrorKind::AlreadyClaimed || lacks_permission(&error) => {
                 Profile::unknown(self.consuming().version())
             }
@@ -63,7 +70,8 @@ impl Client {
         Ok(found)
     }
 
-    /// Returns the declaration of an exclusive queue of this program. The broker reveals it to nobody.
+    /// Returns the settings of an exclusive queue of this program, from its own record, because an inspection cannot
+    /// find them out. A queue from `Broker::claim` has no arguments.
     fn own_exclusive_queue(&self, queue: &str) -> Option<Declaration> {
         self.restorer().with_record(|record| match record.queue(queue) {
             Some(declared) => declared.exclusive.then(|| declaration_of(declared)),

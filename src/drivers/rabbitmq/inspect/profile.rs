@@ -1,4 +1,18 @@
 //! The known facts about a queue, and how it treats the messages that a consumer holds or returns.
+//!
+//! Most of this is about the *delivery limit*. A quorum queue counts the *unsettled deliveries* of each message, which
+//! are those that ended without an ack, and drops or dead-letters it above the limit. A source also returns healthy
+//! messages, as at a pause or a shutdown, and must not use up the limit with that. What counts depends on the queue:
+//!
+//! | queue | default limit | a lost channel counts | a requeue counts |
+//! |---|---|---|---|
+//! | classic | has no limit | no | no |
+//! | quorum, RabbitMQ 3 | none | yes | yes |
+//! | quorum, 4.0 to 4.2 | 20 | yes | yes |
+//! | quorum, from 4.3 on | 20 | yes | no |
+//!
+//! Where requeues count, a source publishes a *copy* after a few, whose count starts at 0, and acks the original. A
+//! policy can set a limit, too, and AMQP does not show policies. So the margins here are wide.
 
 use crate::broker::topology::standard::DELIVERY_LIMIT;
 use crate::drivers::rabbitmq::facts::keyed;
@@ -15,12 +29,14 @@ pub(in crate::drivers::rabbitmq) const NEW_QUORUM_QUEUES: Version = [4, 3, 0];
 /// The delivery limit of RabbitMQ 4 for a queue that sets none.
 const DEFAULT_DELIVERY_LIMIT: i64 = 20;
 
-/// The number of counted requeues that leaves enough of that limit for lost connections.
+/// The number of counted requeues that leaves enough of that limit for lost connections. The RabbitMQ reference tells
+/// operators to keep the limit of a policy above this number.
 const SAFE_REQUEUES: i64 = 5;
 
 /// The facts that [`inspect`](super::checks::inspect) has found. They never include policies.
 #[derive(Clone, PartialEq)]
 pub(in crate::drivers::rabbitmq) struct Profile {
+    /// The type that the queue behaves like. For another product, see `of_other_product`.
     pub(in crate::drivers::rabbitmq) kind: Kind,
     /// False if a requeue is known not to count towards a delivery limit.
     pub(in crate::drivers::rabbitmq) counts_requeues: bool,
@@ -77,7 +93,8 @@ impl Profile {
         Self { kind, counts_requeues: true, is_other_product: true, declaration, version: None }
     }
 
-    /// Returns true if the broker would refuse no command of another inspection, unless the queue has changed.
+    /// Returns true if another inspection is cheap: it can start from the known declaration, so the broker refuses and
+    /// logs no command, unless the queue has changed.
     pub(in crate::drivers::rabbitmq) fn is_revealed(&self) -> bool {
         self.declaration.is_some() && !self.is_other_product
     }
@@ -95,6 +112,8 @@ impl Profile {
         self.text("x-dead-letter-exchange").and(self.delivery_limit()).filter(|_| !self.is_unlimited())
     }
 
+    /// Returns true if no message can reach a delivery limit, as far as the arguments show: in a classic queue of
+    /// RabbitMQ, or with a limit as high as that of `create_queue`. On another product, a policy can limit any queue.
     pub(in crate::drivers::rabbitmq) fn is_unlimited(&self) -> bool {
         self.kind == Kind::Classic && !self.is_other_product
             || self.delivery_limit().is_some_and(|limit| limit >= DELIVERY_LIMIT)
@@ -105,7 +124,8 @@ impl Profile {
         self.declaration.as_ref().is_none_or(Declaration::has_single_consumer)
     }
 
-    /// Returns the reason why the queue cannot serve as a keyed one, if one is known.
+    /// Returns the reason why the queue cannot keep the order of each key (see `facts/keyed.rs`), if one is known. With
+    /// hidden arguments, `None` does not prove that it can.
     pub(in crate::drivers::rabbitmq) fn obstacle_to_keys(&self) -> Option<&'static str> {
         match &self.declaration {
             Some(declaration) => keyed::obstacle(&declaration.arguments),
@@ -129,7 +149,8 @@ impl Profile {
         self.kind == Kind::Quorum && self.is_since(NEW_QUORUM_QUEUES)
     }
 
-    /// Returns true if the queue frees no disk space behind its oldest message.
+    /// Returns true if the queue frees its log on disk only up to its oldest unacked message. Holding one message then
+    /// keeps all later ones on the broker's disk.
     pub(in crate::drivers::rabbitmq) fn keeps_log_behind_oldest(&self) -> bool {
         self.kind == Kind::Quorum && self.is_before(NEW_QUORUM_QUEUES)
     }
@@ -154,6 +175,9 @@ impl Profile {
     }
 
     /// Returns true if the queue puts a requeued message behind all others, unless a policy gives it a delivery limit.
+    ///
+    /// Before RabbitMQ 4.3, a quorum queue does that if it has no limit. That is the default before 4.0, and needs a
+    /// negative limit from then on. So this reads the argument itself, whose sign `delivery_limit` hides.
     pub(in crate::drivers::rabbitmq) fn requeues_at_end(&self) -> bool {
         self.kind == Kind::Quorum
             && match self.declaration.as_ref().and_then(|queue| queue.number("x-delivery-limit")) {
@@ -172,19 +196,22 @@ impl Profile {
         self.text("x-delayed-retry-type") == Some("failed")
     }
 
-    /// Returns the part of the delivery limit that a source may use up by itself.
+    /// Returns the part of the delivery limit that a source may use up by itself, with requeues and closed channels:
+    /// half of it, and at most `SAFE_REQUEUES`. The rest is left for crashes and lost connections.
     pub(in crate::drivers::rabbitmq) fn spare_deliveries(&self) -> u32 {
         (self.delivery_limit().unwrap_or(DEFAULT_DELIVERY_LIMIT) / 2).min(SAFE_REQUEUES) as u32
     }
 
-    /// Returns three quarters of the delivery limit, unless the queue has none that a message can reach.
+    /// Returns three quarters of the delivery limit, unless the queue has none that a message can reach. From this
+    /// count on, an ordered consumer gives up the order of a retry, and sends a copy to wait in the broker.
     pub(in crate::drivers::rabbitmq) fn safe_deliveries(&self) -> Option<u32> {
         let default = self.is_since([4, 0, 0]).then_some(DEFAULT_DELIVERY_LIMIT);
         let limit = self.delivery_limit().or(default).filter(|_| !self.is_unlimited())?;
         u32::try_from(limit).ok().map(|limit| (limit - limit.div_ceil(4)).max(1))
     }
 
-    /// Returns the number of unsettled deliveries from which a requeue comes too close to the delivery limit.
+    /// Returns the number of unsettled deliveries from which a requeue comes too close to the delivery limit, so that a
+    /// copy replaces it: see `is_requeued_as_copy`.
     pub(in crate::drivers::rabbitmq) fn safe_requeues(&self) -> u32 {
         match self.counts_requeues {
             // Hidden arguments or a policy may set a limit of 1.
@@ -220,9 +247,10 @@ impl PriorityFacts for Inspected {
 
 /// Returns true if a copy must replace this message instead of a requeue.
 ///
-/// RabbitMQ before 4.3 counts each requeue as an unsettled delivery. Later releases count requeues in a separate header.
-/// They get a copy only if the message [has exceeded a limit](has_exceeded_limit), because a crash can leave both
-/// messages in the queue.
+/// RabbitMQ before 4.3 counts each requeue as an unsettled delivery. Later releases count requeues in
+/// `x-acquired-count`, so that header shows that a requeue is free. There, a message gets a copy only if it
+/// [has exceeded a limit](has_exceeded_limit) already, and a requeue could drop it. A copy is otherwise avoided,
+/// because a crash before the ack leaves both messages in the queue.
 pub(in crate::drivers::rabbitmq) fn is_requeued_as_copy(message: &Message, safe_requeues: u32) -> bool {
     match message.headers().get("x-acquired-count") {
         None => message.unsettled_deliveries() >= safe_requeues,

@@ -1,22 +1,23 @@
-//! The declarations that the restorer has yet to repeat after a lost connection. Does no I/O.
+//! The declarations that the restorer (`restore.rs`) has yet to repeat after a lost connection. Does no I/O.
 //!
-//! An object is *due* until its next attempt, and *failed* while the broker has refused its last one. It can be both, if it
-//! becomes due again after a refusal.
+//! An *object* is an exchange, a queue or a binding. It is *due* until its next attempt, and *failed* while the broker
+//! has refused its last one. It can be both, if it becomes due again after a refusal. A source or a publisher waits for
+//! the due objects in its *scope*, which are those that are connected to its own queue or exchange.
 
 use std::collections::{HashSet, VecDeque};
 
 use super::object::{Node, Object, Scope};
 use crate::error::Error;
 
-/// Both lists are sorted by [stage](Object::stage), and have no object twice. An object stays until it has a result, so a
-/// cancelled caller loses nothing.
+/// Both lists are sorted by [stage](Object::stage), so that a binding follows both of its ends, and have no object
+/// twice. An object stays until it has a result, so a cancelled caller loses nothing.
 #[derive(Default)]
 pub(super) struct Backlog {
     /// Sources and publishers wait for these.
     due: VecDeque<Object>,
     /// These are tried again in the background.
     failed: Vec<Failure>,
-    /// True if the broker has lost data since these objects became due.
+    /// True if a queue was found missing that the broker should have kept, since these objects became due.
     is_after_data_loss: bool,
 }
 
@@ -31,6 +32,7 @@ pub(super) struct Failure {
 }
 
 impl Backlog {
+    /// Makes objects due, unless they are already.
     pub(super) fn add(&mut self, mut objects: Vec<Object>) {
         // An earlier loss of data no longer matters once all objects that were due then have been tried.
         self.is_after_data_loss &= !self.due.is_empty();
@@ -38,10 +40,13 @@ impl Backlog {
         let mut is_new = Vec::from_iter(objects.iter().map(|object| known.insert(object))).into_iter();
         objects.retain(|_| is_new.next() == Some(true));
         self.due.extend(objects);
+        // The sort must be stable. On a consistent-hash exchange, the order of the bindings decides the queue of each
+        // key.
         self.due.make_contiguous().sort_by_key(Object::stage);
     }
 
-    /// Adds objects that count as failed until they have a result of their own.
+    /// Makes objects due, and lets them count as failed until they have a result of their own. So a source does not
+    /// look healthy between the return of an exchange and that of its bindings.
     pub(super) fn add_failed(&mut self, objects: Vec<Object>, error: &Error) {
         for object in &objects {
             if !self.has_failed(object) {
@@ -60,8 +65,10 @@ impl Backlog {
         self.is_after_data_loss = true;
     }
 
-    /// Returns true if a caller has to wait. After a loss of data, each one waits for all objects, because a policy can route
-    /// its messages to any exchange.
+    /// Returns true if a caller with this scope has to wait.
+    ///
+    /// After a loss of data, each one waits for all objects. Any of them may really be missing then, and a policy,
+    /// which AMQP does not show, can route its messages to an exchange outside of its scope.
     pub(super) fn holds_up(&self, scope: &Scope) -> bool {
         self.due.iter().any(|object| self.is_after_data_loss || scope.contains(object))
     }

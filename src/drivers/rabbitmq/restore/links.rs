@@ -1,13 +1,15 @@
 //! The restorer's methods for AMQP 1.0, where each source has its own connection, and reports what it finds there.
 //!
-//! The restorer declares queues and bindings again after a lost connection, and its *backlog* has those that are still to
-//! be sent. A queue is *unverified* from a lost connection until someone has seen that it still exists.
+//! The restorer (`restore.rs`) declares queues and bindings again after a lost connection, and its *backlog* has those
+//! that are still to be sent, or that the broker has refused. A queue is *unverified* from a lost connection until
+//! someone has seen that it still exists. `has_work` wakes the background task that works on both.
 
 use super::Restorer;
 use crate::broker::topology::Destination;
 
 impl Restorer {
-    /// Notes that a source could not connect. The dialer misses an outage that begins while no connection is open.
+    /// Notes that a source could not connect, so that the broker may lose its queue. The restorer usually learns that
+    /// from the count of lost connections, which misses an outage that begins while no connection is open.
     pub(crate) fn note_failed_connect(&self, queue: &str) {
         self.state().mark_unverified(queue);
         self.has_work.notify_one();
@@ -22,7 +24,8 @@ impl Restorer {
         state.backlog.add(objects);
     }
 
-    /// Notes that the source of a claim has created its queue again, without bindings.
+    /// Notes that a source from `Broker::claim` has created its exclusive queue again. The broker has deleted the
+    /// bindings with the old one, so they are repeated.
     pub(crate) fn note_reclaimed(&self, queue: &str) {
         self.state().restore(Destination::Queue(queue.to_owned()));
         self.has_work.notify_one();

@@ -1,13 +1,15 @@
-//! The lock under which a process creates or deletes a queue, its dead-letter queue and its wait queues.
+//! The lock under which a process creates or deletes a queue, its dead-letter queue and its wait queues (see
+//! `delay.rs`). It is shared by all processes that use the broker.
 //!
-//! RabbitMQ publishes a new quorum queue before it has started it, and deletes it again if the start takes 5 s. In between,
-//! the queue accepts further declarations and confirms messages. Only its creator learns the outcome, so all others must
-//! wait for the creator. See `start_cluster` in
+//! RabbitMQ makes a new quorum queue visible before it has started it, and deletes it again if the start takes 5 s. In
+//! between, the queue accepts further declarations and confirms messages, which are then lost. Only its creator learns
+//! the outcome, so all others must wait for the creator. See `start_cluster` in
 //! <https://github.com/rabbitmq/rabbitmq-server/blob/v4.3.6/deps/rabbit/src/rabbit_quorum_queue.erl>.
 //!
-//! A process holds the lock while it is the only consumer of the empty queue `<queue>.wait.lock`. It consumes on the channel
-//! that sends its declarations, and the broker ends a channel only after its current command. So the lock outlasts a
-//! creation even if its holder is killed or stops waiting. An exclusive queue would end earlier, with its connection.
+//! A process holds the lock while it is the only consumer of the empty queue `<queue>.wait.lock`. It consumes on the
+//! channel that sends its declarations, and the broker ends a channel only after its current command. So the lock
+//! outlasts a creation even if its holder is killed or stops waiting. An exclusive queue would end earlier, with its
+//! connection.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +29,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between two attempts.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(10)).with_max(Duration::from_millis(500));
 
-/// The time after which the broker deletes a lock that has never had a consumer.
+/// The time after which the broker deletes a lock queue that has never had a consumer. Auto-delete acts only when a
+/// consumer leaves. All processes must agree on this argument, or the broker refuses their declaration.
 const EXPIRY: Duration = Duration::from_secs(60);
 
 /// The time for which a dead-letter queue is trusted. An operator may delete it, and another replica then creates it again.
@@ -53,20 +56,22 @@ pub(crate) trait Locking: Send {
     fn release_lock(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// Returns the name of the lock that guards a queue.
+/// Returns the name of the lock that guards a queue. A dead-letter queue shares that of its origin.
 pub(crate) fn lock_of(queue: &str) -> String {
     format!("{}{LOCK_MARKER}", origin_of(queue).unwrap_or(queue))
 }
 
-/// Returns true if a queue with these settings can be a quorum queue. The broker starts a classic one before it publishes it.
+/// Returns true if a queue with these settings can be a quorum queue. One without a type can, because its virtual host
+/// may have that default. A classic queue needs no lock, because the broker starts it before it makes it visible.
 #[cfg(feature = "rabbitmq")]
 pub(crate) fn needs_lock(queue: &QueueSpec) -> bool {
     queue.durable && !queue.exclusive && !queue.auto_delete && queue.kind() != Some("classic")
 }
 
-/// Waits until no other process creates or deletes `queue`, and takes its lock.
+/// Waits until no other process creates or deletes `queue`, and takes its lock. Fails after `WAIT_TIMEOUT`.
 ///
-/// Goes on without a lock that is unavailable, because the queue itself may work.
+/// `Ok` does not prove that the lock is held. The caller goes on without it if its name is too long, if it is
+/// unavailable, or if it is silent twice in a row, because the queue itself may work.
 pub(crate) async fn acquire(
     commands: &mut impl Locking,
     via: Via,
@@ -86,7 +91,8 @@ pub(crate) async fn acquire(
         match attempt {
             Attempt::Acquired => return Ok(()),
             Attempt::Taken => {}
-            // The whole broker may have paused. If it opens another channel, only the node of the lock is gone.
+            // Try once more, because the whole broker may have paused. If it opens another channel, and the lock is
+            // silent again, only the node of the lock is gone.
             Attempt::Silent(_) if !was_silent => {}
             Attempt::Silent(error) | Attempt::Unavailable(error) => {
                 tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot lock the queue");
@@ -94,6 +100,7 @@ pub(crate) async fn acquire(
             }
         }
         let now = SystemClock.now();
+        // The time counts from the end of the first attempt.
         if *end.get_or_insert(after(now, WAIT_TIMEOUT)) <= now {
             return Err(still_locked(operation, queue, &lock));
         }
@@ -114,7 +121,8 @@ fn still_locked(operation: &'static str, queue: &str, lock: &QueueSpec) -> Error
 
 /// The last time at which a source has seen its dead-letter queue under the lock.
 ///
-/// The default exchange routes to a queue that another replica is still creating, so a confirmed copy proves nothing.
+/// The default exchange routes to a queue that another replica is still creating, and which may yet vanish. So the
+/// confirm of a dead letter does not prove that it is safe, and the source checks the queue before it publishes.
 #[derive(Default)]
 pub(crate) struct LastSeen(tokio::sync::Mutex<Option<Instant>>);
 
@@ -129,7 +137,8 @@ impl LastSeen {
         Ok(())
     }
 
-    /// Forgets a check from before the time at which the queue was missing.
+    /// Forgets a check from before the time at which the queue was missing. A later one stays: a concurrent dead letter
+    /// has created the queue again.
     pub(crate) async fn forget_before(&self, missing_at: Instant) {
         self.0.lock().await.take_if(|seen| *seen <= missing_at);
     }

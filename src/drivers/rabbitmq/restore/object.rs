@@ -1,4 +1,5 @@
-//! The exchanges, queues and bindings that the restorer declares, and the graph of the routes between them.
+//! The exchanges, queues and bindings that the restorer (`restore.rs`) declares again after a lost connection, and the
+//! graph of the routes between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +15,10 @@ pub(crate) enum Object {
     Binding(BindingSpec),
 }
 
-/// The order of the declarations. Exchanges follow queues, because they drop messages until they have their bindings.
+/// The order of the declarations, which is that of the variants.
+///
+/// A binding needs both of its ends. Exchanges follow queues, because an exchange drops messages until it has its
+/// bindings, so that time must be short.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     Queues,
@@ -53,6 +57,7 @@ impl Object {
 /// No argument is NaN, because only objects that the broker has accepted are compared.
 impl Eq for Object {}
 
+/// Leaves out the settings. Equal objects still have equal hashes.
 impl Hash for Object {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.node().hash(state);
@@ -122,7 +127,8 @@ pub(super) fn reach<'a>(
     reached
 }
 
-/// The objects for which a caller waits.
+/// The objects that must be restored before a source or a publisher uses its queue or exchange. `Record::scope_of`
+/// chooses them.
 pub(super) enum Scope {
     All,
     /// These exchanges with all their bindings, and these queues.

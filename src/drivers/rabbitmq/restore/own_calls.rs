@@ -1,7 +1,9 @@
-//! Remembers the calls of `create_queue` and `bind`, so that they can be repeated for a queue that has gone missing.
+//! Remembers the calls of `create_queue` and `bind`, so that the restorer (`restore.rs`) can repeat them for a queue
+//! that has gone missing with a lost connection.
 //!
-//! Both calls also accept the objects of other programs. Those are never recreated: with the settings of windlass, the
-//! next declaration of their owner would fail.
+//! Both calls also accept an existing queue or exchange with other settings, which then belongs to another program.
+//! That is never recreated: RabbitMQ refuses a declaration that differs from the existing object, so with the settings
+//! of windlass, the next one of its owner would fail. Our bindings are repeated in either case.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -9,13 +11,14 @@ use super::object::Object;
 use crate::broker::topology::{BindingSpec, QueueSpec};
 use crate::codec::queue::dead_letter_queue;
 
-/// The successful calls of one broker that it has not undone.
+/// The successful calls of one `Broker` that it has not undone.
 #[derive(Default)]
 pub(crate) struct OwnCalls {
-    /// The queues that had the settings of `create_queue`. These differ between versions, and with the other
-    /// ones, a queue could conflict with its topology.
+    /// The queues that had the settings of `create_queue`. Those differ between versions of windlass, so this keeps the
+    /// ones that were found. With today's, the queue could conflict with a topology that declares it, too.
     queues: HashMap<String, QueueSpec>,
-    /// True for each exchange that had the settings of `bind`.
+    /// True for each exchange that had the settings of `bind`, which creates a durable topic exchange. False for one of
+    /// another program.
     exchanges: HashMap<String, bool>,
     /// The pairs of an exchange and a pattern for each queue. No set is empty.
     bindings: HashMap<String, BTreeSet<(String, String)>>,
@@ -87,7 +90,8 @@ impl OwnCalls {
         self.bindings.remove(queue);
     }
 
-    /// Returns the queues and bindings that restore a missing queue, in their order.
+    /// Returns the queues and bindings that restore a missing queue, in their order. The dead-letter queue is first,
+    /// because the broker can move messages there as soon as the queue exists.
     pub(super) fn for_queue(&self, queue: &str) -> Vec<Object> {
         let queues = [self.queues.get(&dead_letter_queue(queue)), self.queues.get(queue)];
         queues

@@ -1,9 +1,20 @@
-//! Remembers what a program has declared, and decides which objects the restorer declares again.
+//! Remembers what a program has declared, and decides which exchanges, queues and bindings (*objects*) the restorer
+//! (`restore.rs`) declares again after a lost connection. Does no I/O.
 //!
-//! Does no I/O. It also follows the routes between these objects, and tracks the *abandoned* ones: auto-delete queues
-//! and exchanges that the program has stopped using. The broker deletes such a queue with its last consumer, and such
-//! an exchange with its last binding. If a reconnect declared them again, they would have neither, and stay for ever.
-//! Their settings are kept, because a source or a publish may need them.
+//! | the program has called | term | stored in |
+//! |---|---|---|
+//! | `Broker::declare` | *topology* | `exchanges`, `queues` and `bindings` |
+//! | `Broker::claim`, for an exclusive queue | *claim* | `claims` |
+//! | `create_queue` or `bind` | *calls* | `calls` |
+//! | `Broker::subscribe` | *subscriber* | `subscribers`, only to know the route |
+//!
+//! If a topology and a call describe the same object, the settings of the topology apply. The `for_*` methods return
+//! objects to declare. Their caller sorts those by kind, and removes duplicates.
+//!
+//! The record also tracks the *abandoned* objects: auto-delete queues and exchanges that the program has stopped using.
+//! RabbitMQ deletes such a queue when its last consumer leaves, and such an exchange when its last binding is removed.
+//! If a reconnect declared them again, they would never get either, and so stay for ever. Their settings are kept,
+//! because a later source or publish may need them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,7 +82,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Adds an object of a topology.
+    /// Adds an object of a topology. Declaring an abandoned one shows that it is in use again.
     #[cfg(feature = "rabbitmq")]
     pub(crate) fn add(&mut self, object: Object) {
         if !object.is_binding() {
@@ -100,7 +111,9 @@ impl Record {
         self.keyed.contains(queue)
     }
 
-    /// Notes that a queue of a topology has another variant on the broker. Its dead-letter queue returns with it.
+    /// Notes that a queue of a topology has another *variant* on the broker, that is, more or fewer of windlass's
+    /// default arguments. If those name a dead-letter queue, it is recorded as a call, so that it is restored with the
+    /// queue. Does nothing if the program has changed or removed the queue since `old`.
     pub(super) fn replace_queue(&mut self, old: &QueueSpec, variant: QueueSpec) {
         let Some(queue) = self.queues.get_mut(&old.name).filter(|queue| *queue == old) else { return };
         if let Some(name) = variant.added_dead_letter_queue() {
@@ -110,6 +123,7 @@ impl Record {
     }
 
     pub(super) fn forget_queue(&mut self, queue: &str) {
+        // This comes first, because it follows the bindings that `remove` deletes.
         self.note_unbound(Node::Queue(queue));
         self.remove(&Destination::Queue(queue.to_owned()));
     }
@@ -134,6 +148,7 @@ impl Record {
 
     pub(super) fn forget_binding(&mut self, binding: &BindingSpec) {
         self.note_unbound(Node::Exchange(&binding.source));
+        // The bindings of `bind` have no arguments. One with arguments is another binding to the broker.
         if binding.arguments.is_empty() {
             self.calls.forget_binding(binding.destination.name(), &binding.source, &binding.key);
         }
@@ -219,7 +234,8 @@ impl Record {
             })
     }
 
-    /// Returns true for an object of `create_queue` or `bind`, which accept an existing one with other settings.
+    /// Returns true for an object of `create_queue` or `bind`, which accept an existing one with other settings. Any
+    /// object that is in no topology counts as such.
     pub(super) fn accepts_other_settings(&self, object: &Object) -> bool {
         match object {
             Object::Exchange(exchange) => self.exchange(&exchange.name).is_none(),
@@ -228,7 +244,8 @@ impl Record {
         }
     }
 
-    /// Returns true for an exchange of `bind` whose patterns have no wildcard, and so also work as plain keys.
+    /// Returns true for an exchange of `bind` that may have another type than `topic`. That holds if its patterns have
+    /// no wildcard, and so also work as plain keys.
     pub(super) fn accepts_other_type(&self, object: &Object) -> bool {
         let has_wildcard = |pattern: &str| pattern.split('.').any(|word| word == "*" || word == "#");
         self.accepts_other_settings(object)
@@ -247,22 +264,24 @@ impl Record {
         self.for_destinations(destinations)
     }
 
-    /// Returns the objects that bind a queue again, if a topology mentions it.
+    /// Returns the objects that bind a queue again, which someone may have deleted and created, and so left without
+    /// bindings. Returns none unless a topology mentions the queue.
     pub(super) fn for_replaced(&self, queue: &str) -> Vec<Object> {
         let destination = Destination::Queue(queue.to_owned());
         if self.queue(queue).is_none() && self.bindings_to(&destination).next().is_none() {
             return Vec::new();
         }
         let mut objects = self.for_destinations(vec![destination]);
-        // Any other missing exchange was deleted on purpose, and would return without the bindings of its other queues.
+        // An auto-delete exchange may have ended with the old queue. Any other missing exchange was deleted on purpose,
+        // and would return without the bindings of its other queues.
         objects.retain(|object| {
             object.is_binding() || matches!(object, Object::Exchange(exchange) if exchange.auto_delete)
         });
         objects
     }
 
-    /// Returns the objects that restore these exchanges and queues, and all exchanges that route to them. An auto-delete
-    /// exchange disappears with its last binding.
+    /// Returns the objects that restore these exchanges and queues, with their bindings and all exchanges that route to
+    /// them. Those are needed, because an auto-delete exchange disappears with its last binding.
     pub(super) fn for_destinations(&self, mut pending: Vec<Destination>) -> Vec<Object> {
         let mut objects = Vec::new();
         let mut visited = BTreeSet::new();
@@ -284,6 +303,7 @@ impl Record {
             }
             objects.append(&mut found);
         }
+        // The bindings of the topologies are added in one pass, to keep the order of their declaration.
         let bindings = self.bindings.iter().filter(|binding| visited.contains(&binding.destination));
         objects.extend(bindings.cloned().map(Object::Binding));
         objects
@@ -308,6 +328,7 @@ impl Record {
     /// through other exchanges, to anything that is still in use.
     pub(super) fn abandoned(&self) -> BTreeSet<Node<'_>> {
         let candidates = BTreeSet::from_iter(self.candidates.ranks.keys().map(Node::from));
+        // A destination that is no candidate is in use, and so is everything upstream of it.
         let others = self.binding_edges().map(|(_, to)| to).filter(|to| !candidates.contains(to));
         &candidates - &reach(others, self.binding_edges().map(reversed))
     }
@@ -351,8 +372,9 @@ impl Record {
 
     /// Returns the objects that must be back before an exchange or a queue is used.
     ///
-    /// These are all that its messages can reach, and all that are bound to one of those. So an exchange always returns with
-    /// all its bindings, in their order.
+    /// These are all that its messages can reach, through bindings, alternate exchanges and dead-letter exchanges.
+    /// Bindings also count backwards, so an exchange always returns with all its bindings, in their order. With only
+    /// some, it would confirm messages that the other queues miss.
     pub(super) fn scope_of(&self, start: Node<'_>) -> Scope {
         let bindings = self.binding_edges().flat_map(|edge| [edge, reversed(edge)]);
         Scope::of(reach([start], bindings.chain(self.alternate_edges()).chain(self.dead_letter_edges())))
@@ -389,7 +411,8 @@ impl Record {
                 (exchange, _) => exchange.map(Node::Exchange),
             };
             let own = Node::Queue(&queue.name);
-            // A dead letter that keeps its key can reach any queue through the default exchange.
+            // A dead letter that keeps its key can reach any queue through the default exchange, whose name is empty.
+            // So each queue also gets an edge from that exchange.
             target.map(|target| (own, target)).into_iter().chain([(Node::Exchange(""), own)])
         })
     }

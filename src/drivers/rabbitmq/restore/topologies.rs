@@ -1,7 +1,8 @@
-//! The restorer's methods that only the AMQP 0-9-1 driver needs, mostly because only it has `declare` and its
-//! topologies.
+//! The restorer's methods that only the AMQP 0-9-1 driver needs, mostly because only it has `Broker::declare`, whose
+//! exchanges, queues and bindings are called a *topology*.
 //!
-//! The `record` has what the program has declared, and the `backlog` what is still to be declared again.
+//! The *restorer* (`restore.rs`) declares such objects again after a lost connection. Its `record` has what the program
+//! has declared, and its `backlog` what is still to be declared again, including what the broker has refused.
 
 use super::object::{Node, Object};
 use super::protocol::Via;
@@ -17,7 +18,7 @@ impl Restorer {
     /// Notes an object of a topology that the broker has accepted.
     pub(crate) fn add(&self, object: Object) {
         let mut state = self.state();
-        // Earlier settings of the object would be refused for ever.
+        // The broker has the new settings now, so it would refuse earlier ones in the backlog for ever.
         state.backlog.remove(|other| is_same(other, &object) && *other != object);
         state.record.add(object);
     }
@@ -27,7 +28,8 @@ impl Restorer {
         self.state().record.subscribers.insert(queue.to_owned(), exchange.to_owned());
     }
 
-    /// Fails while the broker has this exchange with another type than its topology.
+    /// Fails while the broker has this exchange with another type than its topology. A subscriber chooses its binding
+    /// keys by the type in the topology, and they would not suit the other exchange.
     pub(crate) fn check_type(&self, exchange: &str) -> Result<()> {
         let state = self.state();
         let mut conflicts = state.backlog.failed().iter().filter(|failure| failure.has_other_type);
@@ -49,7 +51,11 @@ impl Restorer {
         self.state().backlog.error_of(Node::Queue(queue))
     }
 
-    /// Returns true for an auto-delete exchange that no declared binding keeps alive.
+    /// Returns true for an auto-delete exchange that no declared binding keeps alive. RabbitMQ deletes it with its last
+    /// binding, so a publish that finds it missing declares it again instead of failing.
+    ///
+    /// A binding does not count if its destination may be gone, too: another auto-delete exchange, or a temporary queue
+    /// without a source.
     pub(crate) fn may_be_unused(&self, exchange: &str) -> bool {
         let State { record, sources, .. } = &*self.state();
         record.is_auto_delete(exchange)

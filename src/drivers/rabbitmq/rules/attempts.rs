@@ -1,7 +1,19 @@
 //! The headers that count the attempts and the crashes of a message.
 //!
-//! Other frameworks copy all headers to their own messages, so `windlass-counted-for` names the queue in which the counts
-//! apply. It also repeats them. In a message that version 0.1.2 has stored, they can differ, and then apply in any queue.
+//! The *attempt* starts at 1, and each retry adds one. RabbitMQ has no such count, so it travels in a header. The
+//! *unsettled deliveries* are those of this attempt that ended without an answer, as in a crash, and reveal a poison
+//! message. A quorum queue counts them, but starts at 0 for a message that windlass has published again. So a second
+//! header has the difference.
+//!
+//! Other frameworks copy all headers to their own messages, which would then start at a late attempt in another queue.
+//! So `windlass-counted-for` names the *owner*, which is the queue in which the counts apply. It also repeats them, as
+//! in `2 0 orders`:
+//!
+//! | `windlass-counted-for` | the counts apply |
+//! |---|---|
+//! | has the same numbers | in the owner, in its wait queues (see `delay.rs`), and in any dead-letter queue |
+//! | is missing | in any queue |
+//! | has other numbers | in any queue: version 0.1.2 has retried the message, and left this header as it was |
 
 use super::ReadFrom;
 use crate::drivers::rabbitmq::delay::destination_of;
@@ -9,8 +21,8 @@ use crate::message::{HeaderValue, Headers, Message};
 
 pub(crate) const ATTEMPT: &str = "windlass-attempt";
 
-/// The header with a number to add to the broker's count of unsettled deliveries. Negative if that count includes
-/// earlier attempts.
+/// The header with a number to add to the broker's count of unsettled deliveries. It can be negative over AMQP 1.0,
+/// where a retry stays in its queue, so that the broker's count includes earlier attempts.
 pub(crate) const UNSETTLED: &str = "windlass-unsettled-deliveries";
 
 /// The prefix of annotations that replace headers. An annotation with an empty string removes its header.
@@ -21,13 +33,15 @@ pub(crate) const ANNOTATION: &str = "x-opt-header-";
 /// Higher counts are ignored, because any publisher can set these headers.
 const HIGHEST: i64 = 1_000_000;
 
-/// Returns the counts of a message, unless they have their first value.
+/// Returns the headers for the counts of a message. Omits the attempt 1 and 0 unsettled deliveries, which a reader
+/// assumes.
 pub(crate) fn count_headers(message: &Message) -> impl Iterator<Item = (&'static str, u32)> {
     let counts = [(ATTEMPT, message.attempt(), 1), (UNSETTLED, message.unsettled_deliveries(), 0)];
     counts.into_iter().filter(|(_, count, first)| count > first).map(|(name, count, _)| (name, count))
 }
 
-/// Returns the header that ties these counts to `queue`.
+/// Returns the header that ties these counts to `queue`. The name must stay last, because `take_counts` passes an empty
+/// one to get the prefix with the numbers.
 pub(crate) fn owner_header(attempt: i64, unsettled: i64, queue: &str) -> (&'static str, String) {
     (Message::COUNTED_FOR, format!("{attempt} {unsettled} {queue}"))
 }
@@ -48,8 +62,8 @@ pub(crate) fn take_counts(headers: &mut Headers, returned: i64, from: ReadFrom<'
     apply_annotations(headers);
     let mut attempt = take_count(headers, ATTEMPT).unwrap_or(1).max(1);
     let mut unsettled = take_count(headers, UNSETTLED).unwrap_or(0);
-    // The counts start again if they were made for another queue. They still apply in a wait queue of that one, and in any
-    // dead-letter queue.
+    // Reset the counts if the numbers match, but belong to another queue: see the table above. `has_dead_letters` means
+    // that the queue which is read is a dead-letter queue.
     if let Some(HeaderValue::Text(value)) = headers.remove(Message::COUNTED_FOR)
         && let Some(owner) = value.strip_prefix(&owner_header(attempt, unsettled, "").1)
         && !(owner == from.queue || Some(owner) == destination_of(from.queue) || from.has_dead_letters)

@@ -1,7 +1,18 @@
 //! Decides whether a source turns off the broker's `consumer_timeout`, as quorum queues allow from RabbitMQ 4.3 on.
 //!
-//! That timeout runs from the delivery, so it includes the wait for a worker, a key or a batch. No value derived from the
-//! `timeout` of a call could cover those waits, so the source asks for a time that is never reached.
+//! RabbitMQ takes back a message that stays unacked for that time, 30 minutes by default, so a long job would run
+//! twice. It counts from the delivery, which includes the wait for a worker, a key or a batch. No value derived from
+//! the `timeout` of a handler call could cover those waits, so the source asks for a time that is never reached.
+//!
+//! `keeps_deliveries` is true for a windlass consumer, which can end a hung call with its own `timeout`. A stream or a
+//! plain `receive` cannot, and so relies on the broker. The first row that fits applies:
+//!
+//! | `ordered` | `keeps_deliveries` | the queue's `x-consumer-timeout` | the source asks for |
+//! |---|---|---|---|
+//! | yes | any | any | no timeout |
+//! | no | no | any | nothing, so the broker's applies |
+//! | no | yes | absent or hidden, or shorter than `call_timeout` | no timeout |
+//! | no | yes | any other, also without a `call_timeout` | that argument |
 
 use std::time::Duration;
 
@@ -9,7 +20,8 @@ use super::declaration::Declaration;
 use crate::drivers::rabbitmq::facts::LONG_CONSUMER_TIMEOUT;
 use crate::source::Prefetch;
 
-/// Returns the timeout in milliseconds that a source with these limits asks for. `queue` is `None` if it is hidden.
+/// Returns the timeout in milliseconds that a source with these limits asks for, or `None` to leave it to the broker.
+/// `queue` is `None` if the broker hides the arguments from this user.
 pub(crate) fn own_timeout(queue: Option<&Declaration>, limits: Prefetch) -> Option<i64> {
     if is_turned_off(queue, limits) {
         return Some(LONG_CONSUMER_TIMEOUT);

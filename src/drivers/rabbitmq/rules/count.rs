@@ -10,7 +10,8 @@ use crate::broker::backend::{Presence, Survey};
 use crate::clock::{Clock, SystemClock, after};
 use crate::error::{Error, ErrorKind, Result};
 
-/// The time for which the broker waits for a queue.
+/// The time for which RabbitMQ waits for a quorum queue before it replies with zeros. It describes the broker, and is
+/// no setting of ours.
 const BROKER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The time for which a slow queue is asked again.
@@ -24,7 +25,8 @@ pub(crate) struct Depth {
 }
 
 impl Depth {
-    /// Returns true if the queue itself must have given this reply, which `took` so long.
+    /// Returns true if the queue itself must have given this reply, which `took` so long. The broker makes up only
+    /// zeros, and only after its timeout.
     pub(crate) fn is_certain(self, took: Duration) -> bool {
         self != Self::default() || took < BROKER_TIMEOUT
     }
@@ -68,7 +70,11 @@ pub(crate) async fn count_reliably(
     Err(Error::new(ErrorKind::Timeout, operation).with_message(text))
 }
 
-/// Returns true if the network explains why a reply `took` so long. Measures three times, because its speed varies.
+/// Returns true if the network explains why a reply `took` so long. Otherwise, an empty queue on a distant broker could
+/// never be counted.
+///
+/// A reply that the broker has made up takes a round trip plus `BROKER_TIMEOUT`, so the line is drawn at half of that
+/// timeout. The speed of a network varies, so three measurements must agree.
 async fn is_due_to_distance(counter: &mut impl Counter, took: Duration) -> Result<bool> {
     for _ in 0..3 {
         if counter.round_trip().await? + BROKER_TIMEOUT / 2 < took {

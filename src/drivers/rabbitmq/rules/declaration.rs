@@ -1,6 +1,8 @@
-//! The settings of a queue, and their consequences for its messages. Each driver fills them in its own way.
+//! The settings of an existing queue, and their consequences for its messages. Over AMQP 0-9-1, `inspect/checks.rs`
+//! finds them out, and the AMQP 1.0 driver asks the broker.
 //!
-//! AMQP shows the arguments of a queue, but never its policies.
+//! AMQP shows the arguments of a queue, but never its policies, with which an operator can set most of the same things.
+//! So each answer here holds only as far as the arguments go.
 
 use crate::broker::backend::Purpose;
 use crate::broker::topology::QueueSpec;
@@ -56,7 +58,9 @@ impl Declaration {
         self.arguments.get(argument)?.as_i64()
     }
 
-    /// Returns the settings of the queue if they are exactly those with which windlass creates one.
+    /// Returns the settings of the queue if its arguments are exactly those with which windlass creates one. Only such
+    /// a queue is created again if the broker loses it. With our settings, the next declaration of another owner would
+    /// fail.
     pub(crate) fn own_settings(&self, queue: &str) -> Option<QueueSpec> {
         own_queues(queue).into_iter().find(|own| {
             own.arguments.len() == self.arguments.len()
@@ -82,15 +86,19 @@ impl Declaration {
         matches!(self.text("x-delayed-retry-type"), Some("all" | "returned"))
     }
 
-    /// Returns the argument `x-delivery-limit`. A negative one stands for no limit.
+    /// Returns the argument `x-delivery-limit`: the number of redeliveries after which a quorum queue removes a
+    /// message. RabbitMQ takes a negative one for no limit. That becomes `DELIVERY_LIMIT`, which callers treat as out
+    /// of reach.
     pub(crate) fn delivery_limit(&self) -> Option<i64> {
         self.number("x-delivery-limit").map(|limit| if limit < 0 { DELIVERY_LIMIT } else { limit })
     }
 
-    /// Returns `None` if the broker would drop a dead letter of `queue`, or return it there.
+    /// Returns the place to which the broker moves the messages that it removes from `queue`. `None` if it would drop
+    /// them, for lack of a dead-letter exchange, or may return them to `queue`.
     pub(crate) fn dead_letter_target(&self, queue: &str) -> Option<DeadLetterTarget<'_>> {
         match self.text("x-dead-letter-exchange")? {
-            // For the default exchange, the key is the name of a queue.
+            // The default exchange delivers to the queue that the key names. Without this argument, a message keeps its
+            // own key, which is the name of `queue` if it was published straight there.
             "" => self
                 .text("x-dead-letter-routing-key")
                 .filter(|key| *key != queue)
@@ -99,7 +107,9 @@ impl Declaration {
         }
     }
 
-    /// Returns the arguments because of which the broker removes messages that were never delivered.
+    /// Returns the arguments because of which the broker removes messages that were never delivered: a TTL, and a
+    /// length limit at which the queue drops its oldest message (`drop-head`, the default) instead of refusing a new
+    /// one.
     pub(crate) fn removing_arguments(&self) -> impl Iterator<Item = &'static str> {
         let drops_head = match self.text("x-overflow") {
             None | Some("drop-head") => true,
@@ -112,8 +122,8 @@ impl Declaration {
     }
 }
 
-/// Returns the settings that a queue from `create_queue` or `create_keyed_queue` can have. A queue never changes its
-/// arguments, so those of earlier versions are among them.
+/// Returns the settings that a queue from `create_queue` or `create_keyed_queue` can have. RabbitMQ cannot change the
+/// arguments of a queue, so those of earlier windlass versions (`plain_queue`) must stay in this list.
 pub(crate) fn own_queues(name: &str) -> [QueueSpec; 4] {
     [standard_queue(name), plain_queue(name), keyed_queue(name), with_single_consumer(plain_queue(name))]
 }
@@ -155,8 +165,9 @@ pub(crate) fn over_limit_letter_not_copied(queue: &str) -> Error {
         .with_transient(false)
 }
 
-/// Returns the purpose of a queue from the result of [`find_limits`](crate::broker::backend::Tools::find_limits), which
-/// refuses a stream.
+/// Guesses what a queue is for, from the result of [`find_limits`](crate::broker::backend::Tools::find_limits), which
+/// names its `removing_arguments`. A queue with a TTL counts as a timer, which only delays messages. That call refuses
+/// a stream with `Unsupported`.
 pub(crate) fn purpose_of(limits: Result<Vec<&'static str>>) -> Result<Purpose> {
     match limits {
         Ok(limits) if limits.contains(&"x-message-ttl") => Ok(Purpose::Timer),

@@ -1,18 +1,20 @@
-//! The number of unsettled deliveries after which a quorum queue drops or dead-letters a message.
+//! Deals with the *delivery limit*: the number of unsettled deliveries after which a quorum queue drops or dead-letters
+//! a message.
 //!
-//! Since RabbitMQ 4.0, a dead letter carries its `delivery_count` into the next quorum queue. From 4.3 on, any return
-//! compares that count with the limit: `return_one` in
-//! <https://github.com/rabbitmq/rabbitmq-server/blob/main/deps/rabbit/src/rabbit_fifo.erl>. A policy often gives both
-//! queues the same limit. So a copy must replace such an *over-limit* letter, because the broker would drop it as soon
-//! as it returns.
+//! Since RabbitMQ 4.0, a dead letter carries its `delivery_count` into the next quorum queue. From 4.3 on, any requeue
+//! compares that count with the limit of the queue: `return_one` in
+//! <https://github.com/rabbitmq/rabbitmq-server/blob/main/deps/rabbit/src/rabbit_fifo.erl>. A policy often gives a
+//! queue and its dead-letter queue the same limit. A letter that has exceeded it is then *over-limit* in both, and
+//! merely listing it, which takes and requeues it, would drop it. So a reader must publish a copy, whose count starts
+//! at 0, and ack the original.
 
 use super::rabbitmqctl::{escape, quote};
 use crate::broker::topology::standard::DELIVERY_LIMIT;
 use crate::message::Message;
 use crate::message::amqp::Properties;
 
-/// Returns true for a received message that has exceeded a delivery limit. Its count outlasts later deaths, such as an
-/// expiry.
+/// Returns true for a received message that the broker has ever dead-lettered at a delivery limit. It keeps its count
+/// if it is dead-lettered again for another reason, such as an expiry. `add_history` sets the flag from `x-death`.
 pub(crate) fn has_exceeded_limit(message: &Message) -> bool {
     message.metadata::<Properties>().is_some_and(|own| own.for_copies.has_exceeded_limit)
 }

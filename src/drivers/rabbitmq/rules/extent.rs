@@ -1,7 +1,13 @@
 //! Decides how far a scan reads, to show all messages that its queue had at the start. Does no I/O.
 //!
-//! A message that arrives during the scan can overtake them, and then uses up a place in their count. So the scan counts the
-//! queue again at the end, and reads the rest. Of that, it shows only the messages that can have been overtaken.
+//! A *scan* lists a queue, by receiving its messages without an ack, and requeuing them at the end. It would be enough
+//! to read as many as the queue had at the start, if RabbitMQ did not sort by priority. But a message that arrives
+//! during the scan can overtake the old ones, and then uses up a place in their count. So the scan counts the queue
+//! again at the end, and reads the rest. Of that, it shows only the messages that one of the first `counted` can have
+//! overtaken. The others must have arrived after the start.
+//!
+//! The caller reads up to `left` messages, and calls `admit` for each. When `left` is 0, it counts the queue and calls
+//! `extend`. The scan ends if `left` is still 0.
 
 use crate::message::Message;
 use crate::message::amqp::Overtakers;
@@ -16,6 +22,7 @@ pub(crate) struct ScanRange {
     read: usize,
     /// The value of `read` at which the queue is counted again.
     end: usize,
+    /// The priorities of the first `counted` messages.
     overtakers: Overtakers,
     is_cut_short: bool,
 }
@@ -44,10 +51,11 @@ impl ScanRange {
         true
     }
 
-    /// Adds the messages that are still in the queue.
+    /// Moves the end by the `unread` messages that are still in the queue, but not beyond the bound of `FURTHER`.
     pub(crate) fn extend(&mut self, unread: usize) {
         let furthest = self.counted.saturating_add(self.counted.max(FURTHER));
         self.end = self.read.saturating_add(unread).min(furthest);
+        // Without priorities, nothing has overtaken, so the unread messages are all new, and the scan is complete.
         self.is_cut_short = self.read >= furthest && unread > 0 && self.overtakers.has_priorities();
     }
 

@@ -1,9 +1,20 @@
-//! The past of a message: the route by which it has reached its queue, and the queues that have dead-lettered it.
+//! Reconstructs the past of a received message: its original route, and the reason why it is in a dead-letter queue.
 //!
-//! A *death* is an entry that the broker writes when it dead-letters a message, and a *record* is the `DeadLetter` in
-//! windlass's own headers. A *timer* is a queue in which a message waits until it expires, so that its death is a delay
-//! and no failure. The *route* is the exchange and the routing key of the original publish, which retries and
-//! dead-lettering replace.
+//! The *route* is the exchange and the routing key by which the message first reached its consumer's queue. Handlers
+//! dispatch on it, and it decides where a dead letter goes. But a delivery shows only the last hop, which each retry
+//! and each dead-lettering replaces. So the route has to be recovered from these traces:
+//!
+//! - A *death* is an entry in `x-death`, which the broker writes when it dead-letters a message. It has the queue, the
+//!   reason, and the exchange and key by which the message had reached that queue.
+//! - The *stored route* is in the headers `windlass-exchange` and `windlass-routing-key`. windlass writes them when it
+//!   publishes a message again, because it must omit `x-death`.
+//! - A *record* is the `DeadLetter` in windlass's own headers: the cause, the queue and the time of a failure.
+//!
+//! Not every death is a failure. A *timer* is a queue in which a message waits until it expires, to be dead-lettered to
+//! its real queue. Other programs use timers to delay or retry messages. windlass's own are the *wait queues*, which
+//! form a *delay path* with their exchanges (see `delay.rs`).
+//!
+//! `from.has_dead_letters` means that the queue which is being read is itself a dead-letter queue.
 
 use std::time::{Duration, SystemTime};
 
@@ -79,18 +90,22 @@ impl Death {
             .unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// Returns true if `record` is from an earlier failure, after which another program has moved the message back.
+    /// Returns true if `record` is from an earlier failure, after which another program has moved the message back with
+    /// all its headers. This death is then the reason why the message is a dead letter now.
     fn outdates(&self, record: &DeadLetter) -> bool {
         let is_recent = self.at().duration_since(record.at).unwrap_or_default() <= SAME_EVENT;
         // The record of an unreadable message can lack queue and time.
         let is_same = record.queue.is_empty() || record.queue == self.queue && is_recent;
-        // The record stays if this entry is the rejection that it describes, or a later death in a dead-letter queue.
+        // The record stays in two cases. This entry can be a rejection in the record's queue at about its time, and so
+        // the same event, of which the record knows more. Or it is from a dead-letter queue, as after a TTL there, and
+        // so says nothing about the failure.
         !(self.reason == "rejected" && is_same || is_dead_letter_queue(&self.queue))
     }
 }
 
-/// Returns the headers that keep the route of a message that is published to `exchange`. Only the default exchange,
-/// whose name is empty, needs them.
+/// Returns the headers with the stored route, for a message that is published to `exchange`. Returns none unless that
+/// is the default exchange, whose name is empty, and which needs the name of the queue as the key. A caller that wants
+/// them for another exchange passes `""`.
 pub(crate) fn route_headers<'a>(
     message: &'a Message,
     exchange: &str,
@@ -109,10 +124,13 @@ pub(crate) fn add_history(
     deaths: &[Death],
     from: ReadFrom<'_>,
 ) -> Message {
+    // The message has just left a wait queue of this queue, perhaps too early. This reads the headers of the delay
+    // path, so it must come before `take_path_headers`, which removes them.
     if deaths.first().is_some_and(|death| destination_of(&death.queue) == Some(from.queue)) {
         properties.for_copies.rest_of_delay = rest_of_delay(&headers, SystemClock.wall());
     }
     let exchange_before_path = take_path_headers(&mut headers);
+    // Handlers must not see the exchanges of a delay path. With an empty name, `take_route` uses the stored route.
     if exchange_before_path.is_some() && is_path_exchange(&properties.exchange) {
         properties.exchange.clear();
     }
@@ -125,6 +143,7 @@ pub(crate) fn add_history(
     if let Some(delay) = deaths.first().filter(|death| death.ends_a_delay()) {
         message = message.with_ready_at(Some(delay.at()));
     }
+    // In a dead-letter queue or a wait queue, the message is only stored, so it gets no deadline here.
     if from.has_dead_letters || destination_of(from.queue).is_some() {
         withhold_expiration(&mut properties, &mut headers);
     } else {
@@ -136,12 +155,27 @@ pub(crate) fn add_history(
         message = message.with_headers(headers);
     }
     message = message.with_metadata(properties);
+    // This comes last, because it reads the headers of the message.
     if from.has_dead_letters { record_death(message, deaths) } else { message }
 }
 
 /// Removes the [`route_headers`], and returns the route by which a message has first reached the queue of its consumer.
+/// `None` if it came through the default exchange.
 ///
 /// `exchange_before_path` is the exchange in the [delay headers](take_path_headers) of a message that has any.
+///
+/// The first step finds the earliest hop that the message shows:
+///
+/// | `first_arrival` | `republished_route` | the hop | because |
+/// |---|---|---|---|
+/// | an expiry | Spring's, with a named exchange | Spring's | Spring has copied the entry of a timer before the failure |
+/// | any other case with an entry | any | the entry | the broker has moved the message since it arrived |
+/// | none | any route | that route | the delivery shows only how a consumer has published the dead letter |
+/// | none | none | the delivery | nothing has moved the message |
+///
+/// A hop through a named exchange is the route. It beats the stored route, which another program may have copied to a
+/// new message with all other headers. But windlass publishes its own retries and dead letters through the default
+/// exchange or a delay path. For such a hop, the second step returns the stored route.
 fn take_route(
     headers: &mut Headers,
     delivered: &Properties,
@@ -151,7 +185,8 @@ fn take_route(
 ) -> Option<Route> {
     let stored_exchange = headers.remove(EXCHANGE);
     let stored_key = headers.remove(ROUTING_KEY);
-    // Like the default exchange, those of a delay path only stand for the stored route.
+    // True for an exchange of windlass's delay path. The name alone could be that of a user's exchange, so the message
+    // must also have had the headers of a path.
     let is_own = |exchange: &str| exchange_before_path.is_some() && is_path_exchange(exchange);
     let (exchange, key) =
         match (first_arrival(deaths, &delivered.exchange, from), republished_route(headers, from)) {
@@ -164,49 +199,68 @@ fn take_route(
     if !exchange.is_empty() && !is_own(exchange) {
         return Some(Route::new(exchange, key));
     }
-    // An annotation cannot have an empty value, so an empty key can be missing.
+    // The second step. Over AMQP 1.0, a retry stores headers as annotations, in which an empty text removes the header
+    // (see `attempts.rs`). So a missing key is an empty one.
     let key = stored_key.as_ref().and_then(HeaderValue::as_str).unwrap_or_default();
     let exchange = match stored_exchange.as_ref()?.as_str()? {
+        // A process of version 0.1.4 stores the exchange of the delivery as the route, even that of a delay path. The
+        // headers of the path still have the original, which is empty for the default exchange.
         exchange if is_own(exchange) => exchange_before_path.filter(|exchange| !exchange.is_empty())?,
         exchange => exchange,
     };
     Some(Route::new(exchange, key))
 }
 
-/// Returns the entry with the route of a retry or a dead letter. `None` for any other message, also behind a timer.
+/// Returns the death whose exchange and key show how the message first reached its consumer's queue, or `None` if the
+/// deaths do not show that. `exchange` is that of the delivery. The first row that fits applies:
+///
+/// | the queue that is read | the deaths | the message is | result |
+/// |---|---|---|---|
+/// | any | none | not dead-lettered | `None` |
+/// | ordinary | the newest is here, and has `exchange` | published again by a program | `None` |
+/// | ordinary | some are here | back from a retry loop | the oldest of those |
+/// | ordinary | none is here, and the newest is an expiry | new here, after a timer | `None` |
+/// | ordinary | none is here, and the newest is a failure | a dead letter | as in the next row |
+/// | dead-letter queue | any | a dead letter | the oldest in the consumer's queue |
 fn first_arrival<'a>(deaths: &'a [Death], exchange: &str, from: ReadFrom<'_>) -> Option<&'a Death> {
     let newest = deaths.first()?;
     if !from.has_dead_letters {
-        // No queue has returned it since it left this one. So a program has published it with these headers, and has
-        // chosen a key of the same exchange.
+        // If the broker had brought the message back, the newest death would be in the queue that returned it. So a
+        // program has published it again with its old headers, and the key that it has chosen on the same exchange
+        // counts.
         if newest.queue == from.queue && newest.exchange == exchange {
             return None;
         }
         let own = oldest(deaths.iter().filter(|death| death.queue == from.queue));
-        // Otherwise, the broker moves failed messages here, so this is a dead-letter queue, whatever its name.
+        // If neither holds, the broker has moved a failed message here from another queue. So this is a dead-letter
+        // queue, whatever its name.
         if own.is_some() || newest.is_expiry() {
             return own;
         }
     }
-    // The consumer's queue is that of the first failure. Without one, it is the last queue in which the message has
-    // expired, not counting dead-letter queues.
+    // For a dead letter, the consumer's queue has to be guessed. It is that of the first failure, because expiries
+    // before and after it are timers. If the message has only expired, it is the last queue in which it did, since
+    // earlier ones were timers. Dead-letter queues do not count for that, unless there is no other.
     let failure = oldest(deaths.iter().filter(|death| !death.is_expiry()));
     let expiry = deaths.iter().find(|death| !is_dead_letter_queue(&death.queue));
     let origin = &failure.or(expiry).unwrap_or(newest).queue;
     oldest(deaths.iter().filter(|death| death.queue == *origin))
 }
 
+/// Takes entries with the newest first. Times have whole seconds, so ties are common, and `rev` gives them to the older
+/// entry.
 fn oldest<'a>(deaths: impl DoubleEndedIterator<Item = &'a Death>) -> Option<&'a Death> {
     deaths.rev().min_by_key(|death| death.seconds)
 }
 
-/// Returns the route of a dead letter that a consumer has published, perhaps through a dead-letter exchange.
+/// Returns the exchange and the key for a dead letter that a consumer has published itself, perhaps through a
+/// dead-letter exchange. The broker writes no death for that. `None` for any other message.
 fn republished_route<'a>(headers: &'a Headers, from: ReadFrom<'_>) -> Option<(&'a str, &'a str)> {
     if !from.has_dead_letters {
         return None;
     }
     if DeadLetter::HEADERS.iter().any(|name| headers.get(name).is_some()) {
-        // Like a message from the default exchange, it has its route in our headers.
+        // windlass has published it. The empty exchange makes `take_route` use the stored route.
         return Some(("", ""));
     }
     // Spring's `RepublishMessageRecoverer` writes these.
@@ -214,9 +268,13 @@ fn republished_route<'a>(headers: &'a Headers, from: ReadFrom<'_>) -> Option<(&'
 }
 
 /// Adds a [`DeadLetter`] record to a message that the broker or another framework has moved to a dead-letter queue.
+///
+/// It takes the first of these: the error headers of another framework, unless the broker has seen a failure; the
+/// record that the message has, unless it is outdated; the newest death outside of windlass's wait queues.
 fn record_death(message: Message, deaths: &[Death]) -> Message {
     let death = deaths.iter().find(|death| !death.ends_a_delay());
-    // Another framework copies the entries of earlier timers and retries.
+    // A framework that publishes a dead letter itself copies `x-death`. So an expiry there is an earlier timer or
+    // retry, and not the cause.
     if death.is_none_or(Death::is_expiry)
         && let Some(record) = DeadLetter::of_other_framework(&message)
     {

@@ -1,10 +1,14 @@
 //! Notices that a keyed queue has delayed the messages that its last consumer returned, so that later ones have
 //! overtaken them.
 //!
-//! From RabbitMQ 4.3 on, a policy with `delayed-retry-type` does that, whatever the arguments of the queue say. AMQP
-//! shows neither the policy nor the number of delayed messages. So the first sign is a returned message that follows a
-//! new one of its key. That alone proves nothing: a consumer that becomes active a second time gets returned messages
-//! in their order. So the message must also be older than all of its key that this consumer has had.
+//! A *keyed queue* keeps the order of each message key by having a single active consumer. When that one stops, its
+//! unacked messages are *returned* to the head of the queue, and the next consumer gets them before any *new* one,
+//! which was never delivered.
+//!
+//! From RabbitMQ 4.3 on, a policy with `delayed-retry-type` delays the returned ones, whatever the arguments of the
+//! queue say. AMQP shows neither the policy nor the number of delayed messages. So the first sign is a returned message
+//! that follows a new one of its key. That alone proves nothing: a consumer that becomes active a second time gets
+//! returned messages in their order. So the message must also be older than all of its key that this consumer has had.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -25,16 +29,21 @@ const MAX_KEYS: usize = 10_000;
 pub(crate) struct LateReturns {
     /// By the hash of the key, which can be long.
     keys: HashMap<u64, Seen>,
+    /// True from the first overtaken message on. The source then stops with `out_of_order`.
     is_found: bool,
 }
 
 /// The deliveries of one key.
 struct Seen {
+    /// The earliest publish time among them, not counting the late ones.
     oldest: SystemTime,
+    /// True if one of them was a first delivery.
     has_new: bool,
 }
 
 impl LateReturns {
+    /// Takes the deliveries in the order of their arrival. Ignores one without a key or a time, which cannot be
+    /// compared.
     #[inline]
     pub(crate) fn note_delivery(&mut self, message: &Message, is_returned: bool) {
         let Some((key, published)) = message.key().zip(message.ready_at()) else { return };
@@ -44,7 +53,8 @@ impl LateReturns {
         }
         let seen = self.keys.entry(key).or_insert(Seen { oldest: published, has_new: false });
         if is_returned && seen.has_new && published < seen.oldest {
-            // A retry over AMQP 1.0 is a returned message, too, and is meant to be late.
+            // A retry or a postponement over AMQP 1.0 is a returned message, too, and is meant to be late. It has a
+            // later attempt, or a delivery time.
             self.is_found |= message.attempt() == 1 && message.headers().get(DELIVERY_TIME).is_none();
         } else {
             seen.oldest = seen.oldest.min(published);

@@ -1,8 +1,20 @@
 //! Converts the AMQP properties that a queue acts on, and that a copy of a message therefore cannot always keep.
 //!
-//! Such a property is *withheld*: it travels in a `windlass-*` header instead. That applies to the expiration, the user
-//! id and the cluster id. The priority is the property `priority`, and is in the header `windlass-priority` only if the
-//! queue must not sort the message by it.
+//! A *copy* is a received message that windlass publishes again: as a retry, as a dead letter, or for a *command* of an
+//! operator, such as a redrive, a move or an import. `Message::is_copy` is true only for the last kind.
+//!
+//! A property that a copy cannot keep is *withheld*: it travels in a `windlass-*` header instead. That applies to the
+//! expiration, which would end a delay early or delete a dead letter, to the user id, which the broker refuses unless
+//! it is that of our login, and to the cluster id, which AMQP 1.0 lacks.
+//!
+//! A message always keeps its priority, but its `Rank` decides by what the queue sorts it. The two ways of storing it
+//! are read back in `take_priority`, so `priority_header` must stay in step with that:
+//!
+//! | rank | for | property `priority` | header `windlass-priority` |
+//! |---|---|---|---|
+//! | `Own` | most messages | its own | absent |
+//! | `Plain` | an outbox or a keyed queue, which must keep their order | absent | its own, if it has one |
+//! | `Last` | a copy that a command puts behind all other messages | 0 | its own, or `none` |
 
 use std::borrow::Cow;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,12 +25,14 @@ use crate::message::amqp::{LOWEST_PRIORITY, Properties, Rank};
 use crate::message::{HeaderValue, Headers, Message, limit_deadline, withheld_expiration};
 use crate::source::DeadLetter;
 
-/// The header with the [mark](crate::message::amqp::Mark) of a command.
+/// The header with the [mark](crate::message::amqp::Mark) of a command: a random id by which it recognizes its own
+/// copies.
 const COPIED_BY: &str = "windlass-copied-by";
 
 /// Returns the headers that stand for the properties which a message cannot have in its next queue.
 pub(crate) fn withheld_headers(message: &Message) -> impl Iterator<Item = (&'static str, Cow<'_, str>)> {
     let of_copy = message.metadata().into_iter().flat_map(|Properties { for_copies: parts, .. }| {
+        // In the order of the header names in `Message::WITHHELD`.
         let texts = [&parts.expiration, &parts.user_id, &parts.cluster_id];
         let named = Message::WITHHELD.into_iter().zip(texts).chain([(COPIED_BY, &parts.placement.mark)]);
         named.filter_map(|(name, text)| Some((name, Cow::Borrowed(text.as_deref()?))))
@@ -26,7 +40,8 @@ pub(crate) fn withheld_headers(message: &Message) -> impl Iterator<Item = (&'sta
     of_copy.chain(priority_header(message).map(|text| (Message::PRIORITY, Cow::Owned(text))))
 }
 
-/// Takes the mark of a received message out of its headers, and gives it back its own priority.
+/// Takes the mark of a received message out of its headers, and gives it back its own priority. The mark comes first,
+/// because `take_priority` reads it.
 pub(super) fn take_placement(properties: &mut Properties, headers: &mut Headers) {
     if let Some(HeaderValue::Text(mark)) = headers.remove(COPIED_BY) {
         properties.for_copies.placement.mark = Some(mark);
@@ -34,8 +49,8 @@ pub(super) fn take_placement(properties: &mut Properties, headers: &mut Headers)
     take_priority(properties, headers);
 }
 
-/// Moves the expiration of a dead letter or a delayed message into its header. After a redrive or a move, that timer would
-/// delete the only copy.
+/// Moves the expiration into its header, for a message that was read from a dead-letter queue or a wait queue. As a
+/// property, it would start again after a redrive or a move, and the broker could delete the only copy.
 pub(super) fn withhold_expiration(properties: &mut Properties, headers: &mut Headers) {
     if let Some(expiration) = properties.for_copies.expiration.take() {
         headers.insert(Message::EXPIRATION, expiration);
@@ -51,7 +66,8 @@ pub(super) fn withhold_expiration(properties: &mut Properties, headers: &mut Hea
 pub(super) fn set_deadline(properties: &Properties, headers: &mut Headers, clock: &impl Clock) {
     let running = properties.for_copies.expiration.as_ref().and_then(|millis| millis.parse().ok());
     match running.map(Duration::from_millis).or_else(|| withheld_expiration(headers)) {
-        // The broker has found a waiting consumer, which is all that this asks for.
+        // An expiration of 0 asks RabbitMQ to deliver the message only if a consumer is waiting. That has happened, and
+        // a deadline of now would make the message expire on arrival.
         Some(Duration::ZERO) if running.is_some() => {}
         Some(expiration) => limit_deadline(headers, clock.wall(), expiration),
         None => drop(headers.remove(Message::EXPIRES_AT)),
@@ -67,7 +83,8 @@ pub(crate) fn expiration_millis(message: &Message) -> Option<u128> {
     }
 }
 
-/// Returns the expiration in milliseconds, if a command moves a message whose timer is running.
+/// Returns the expiration in milliseconds for a message that a command moves, and that still had it as a property.
+/// Retries and dead letters get none, because it would end the delay or delete the letter.
 fn kept_expiration(message: &Message) -> Option<u32> {
     if !message.is_copy() || DeadLetter::of(message).is_some() {
         return None;
@@ -75,8 +92,10 @@ fn kept_expiration(message: &Message) -> Option<u32> {
     message.metadata::<Properties>()?.for_copies.expiration.as_ref()?.parse().ok()
 }
 
-/// Returns the time since the Unix epoch for a new message, because the broker records none. A copy stays as it was sent.
+/// Returns the current time since the Unix epoch as the `timestamp` of a new message, because the broker records none.
+/// `None` for a copy or any other received message, which keeps the timestamp that it has, or stays without one.
 pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
+    // Only a delivery fills in these two fields.
     let was_delivered = message
         .metadata::<Properties>()
         .is_some_and(|sent| !sent.exchange.is_empty() || !sent.routing_key.is_empty());
@@ -86,7 +105,7 @@ pub(crate) fn publish_time(message: &Message) -> Option<Duration> {
     SystemClock.wall().duration_since(UNIX_EPOCH).ok()
 }
 
-/// Returns the caveats of both protocols.
+/// Returns the notes for an operator about what a command changes in the messages that it copies, over both protocols.
 pub(crate) fn caveats(command: Copying, _: &str) -> Vec<&'static str> {
     const ROUTE: &str = "redriven, moved or imported messages become persistent and lose their `CC` header; their \
          original exchange, routing key, `user_id` and `cluster_id` are saved in `windlass-*` headers; usually, \
@@ -130,7 +149,8 @@ fn take_priority(properties: &mut Properties, headers: &mut Headers) {
     let placement = &mut properties.for_copies.placement;
     placement.received = match properties.priority {
         None => Rank::Plain,
-        // Some clients set 0 on each message, but only a command adds a mark.
+        // The priority 0 alone does not prove `Rank::Last`, because some clients set it on each message that they pass
+        // on. Only a command adds a mark, and writes the header as text.
         Some(LOWEST_PRIORITY) if placement.mark.is_some() && matches!(header, HeaderValue::Text(_)) => {
             Rank::Last
         }

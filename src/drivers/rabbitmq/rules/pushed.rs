@@ -1,4 +1,5 @@
-//! Limits the size of the messages that a broker has pushed, for brokers that limit only their number.
+//! Buffers the messages that the broker has pushed to a consumer, and limits their total size. RabbitMQ's prefetch
+//! limits only their number, so large messages could otherwise exhaust the memory.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -6,13 +7,17 @@ use std::mem::take;
 use crate::message::Message;
 use crate::source::Prefetch;
 
-/// The messages that have arrived and were not fetched.
+/// The messages that have arrived, and that the program has not fetched yet. Each has a *token* `T`, with which the
+/// driver acks or requeues it.
 ///
-/// Above the limit, a message is dropped, and only its token stays in `overflow`. So do all later messages, which would
-/// overtake it. The driver must stop the broker, and requeue them.
+/// While the buffer is above its limit, the content of a new message is dropped, and only its token is kept in
+/// `overflow`. The message is not lost, because it is still unacked on the broker. All later messages go there, too,
+/// even if there is room again, because they would overtake it. On `has_overflow`, the driver must stop the deliveries,
+/// take the tokens with `truncate`, and requeue them.
 pub(crate) struct Pushed<T> {
     messages: VecDeque<(Message, T)>,
     overflow: Vec<T>,
+    /// The total size of `messages`. It can exceed `limit` by one message, so a message of any size gets through.
     bytes: usize,
     /// `None` if no message may be dropped.
     limit: Option<usize>,
@@ -23,6 +28,7 @@ impl<T> Pushed<T> {
         Self { messages: VecDeque::new(), overflow: Vec::new(), bytes: 0, limit: None }
     }
 
+    /// An ordered source gets no limit, because a requeue can change the order of its messages.
     pub(crate) fn set_limit(&mut self, limits: Prefetch) {
         self.limit = (!limits.ordered).then_some(limits.bytes);
     }
@@ -32,6 +38,7 @@ impl<T> Pushed<T> {
         self.messages.len()
     }
 
+    /// Unlike `len`, this also counts the overflow.
     pub(crate) fn is_empty(&self) -> bool {
         self.messages.is_empty() && self.overflow.is_empty()
     }

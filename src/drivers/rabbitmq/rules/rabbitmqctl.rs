@@ -14,10 +14,14 @@ pub(super) fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Adds the fix to the error of a user who may not declare or use the wait queues of `queue`. The command has placeholders,
-/// because errors contain no user name, and AMQP does not show the present patterns.
+/// Adds the fix to the error of a user who may not declare or use the wait queues of `queue`. These hold its retries
+/// and delayed messages, and their names and those of their exchanges start with `<queue>.wait.` (see `delay.rs`).
 ///
-/// The broker names only the first permission that is missing, so the command grants all three.
+/// `set_permissions` replaces all three patterns of a user, so the command must extend the present ones. It has
+/// placeholders for them, because AMQP does not show them, and for the user, because errors contain no user name.
+///
+/// The broker names only the first permission that is missing, so the command grants all three. `write` includes the
+/// queue itself, because RabbitMQ asks for that to bind it.
 pub(crate) fn permission_refused(virtual_host: &str, queue: &str, refusal: Error) -> Error {
     let reason = Chain(&refusal).to_string();
     let is_missing = |permission: &&str| reason.contains(&format!("{permission} access to "));

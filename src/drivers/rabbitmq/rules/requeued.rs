@@ -1,7 +1,11 @@
 //! Keeps the order if a source stops before it has taken all messages that an earlier one has requeued.
 //!
-//! A quorum queue delivers requeued messages first, in the order of their return. Those of this source would end up behind
-//! the rest. So it takes the rest, too, and requeues them all.
+//! A quorum queue delivers requeued messages first, in the order of their return, and not in their original order.
+//! Suppose that a consumer has requeued 1 to 8, and the next one receives 1 to 3, and stops. The queue would then
+//! deliver 4 to 8 before 1 to 3. So a source that stops takes the rest, too, and requeues them all in order.
+//!
+//! AMQP does not tell how many are left. So it takes them in *steps* of growing size, until a new message shows the
+//! end. All limits here bound the time and the memory of a shutdown.
 
 use std::time::Duration;
 
@@ -19,7 +23,8 @@ pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which no further step starts.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Steps start small, because the last one also takes unread messages, which then join the requeued ones.
+/// The number of messages in the first step. It is small, because the last step also takes messages that were never
+/// delivered, and these then join the requeued ones.
 const FIRST_STEP: usize = 32;
 const LARGEST_STEP: usize = 512;
 const MOST_STEPS: usize = 16;

@@ -1,6 +1,10 @@
-//! Finds the risks of an existing queue, and warns once of each kind.
+//! Finds the settings of an existing queue that can lose or delay messages, and warns once of each kind.
 //!
-//! The arguments of a queue never change, so a risk is no finding of the periodic check, which can come and go.
+//! A `Risk` is such a kind, which a program can accept in its `SourceOptions` to silence the warning. A `Hazard` is a
+//! risk of one queue, with the texts for the log.
+//!
+//! The arguments of a queue never change, so these warnings are not among the findings of a source's periodic check,
+//! which can come and go. AMQP does not show policies, so a policy may have removed a risk that is reported here.
 
 use std::collections::HashSet;
 
@@ -38,6 +42,7 @@ impl Hazard {
 /// Returns the settings that delete or delay healthy messages, with at most one for each kind of risk.
 pub(crate) fn hazards(queue: &Declaration, address: QueueAddress<'_>) -> Vec<Hazard> {
     let mut found = Vec::new();
+    // A queue that the broker deletes once it has no consumers is meant to be temporary.
     if !queue.durable && !queue.needs_consumer() {
         found.push(Hazard {
             risk: Risk::NotDurable,
@@ -45,6 +50,7 @@ pub(crate) fn hazards(queue: &Declaration, address: QueueAddress<'_>) -> Vec<Haz
             fix: "have its owner recreate it as a durable queue".into(),
         });
     }
+    // With a dead-letter target, a message that the broker removes at a limit is not lost.
     if queue.dead_letter_target(address.queue).is_none() {
         found.extend(queue.removing_arguments().map(|argument| match argument {
             "x-message-ttl" => Hazard::of_limit(Risk::MessageTtl, argument),
@@ -75,6 +81,7 @@ pub(crate) fn hazards(queue: &Declaration, address: QueueAddress<'_>) -> Vec<Haz
             fix: "have its owner recreate it with that argument set to `failed`".into(),
         });
     }
+    // This removes only neighbours. That is enough, because the only duplicates are the two length limits.
     found.dedup_by_key(|hazard| hazard.risk);
     found
 }
