@@ -107,6 +107,9 @@ use crate::precompiled::Precompiled;
 const LOG: &str = "windlass::admin";
 
 /// A limit that no message reaches. RabbitMQ 4 defaults to 20, and 3.10 refuses -1, which means no limit.
+///
+/// Keep it equal to `DELIVERY_LIMIT` in `broker/topology/standard.rs`. `policies::is_own` recognizes the queues of
+/// `create_queue` by this value.
 const DELIVERY_LIMIT: u32 = 1_000_000;
 
 /// A user name or a password. `Debug` does not show it.
@@ -226,7 +229,8 @@ impl Admin {
                 if !matches!(error.kind(), ErrorKind::Refused | ErrorKind::Other) {
                     return Err(error);
                 }
-                // The broker also refuses to create what another program has just created.
+                // The broker also refuses to create what another program has just created. So plan again: if the step is
+                // no longer needed, go on with the remaining ones, and report the conflicts of the new plan.
                 match Planner::new(&api, deployment, scope).await {
                     Ok(now) if now.steps.iter().all(|other| other.text != step.text) => {
                         planner.conflicts = now.conflicts

@@ -9,6 +9,16 @@
     doc = include_str!("../../../docs/reference/amqp10.md")
 )]
 
+// A driver for RabbitMQ only: it relies on RabbitMQ's addresses, annotations and management node. From the top down:
+//
+// | modules | job |
+// |---|---|
+// | `backend`, `browse` | the calls of a `Broker` |
+// | `driver`, `subscription`, `link`, `checks`, `retry_marker` | a source: its settlements, its connection and its credit |
+// | `publisher`, `wait_queues` | publishing, directly or with a delay |
+// | `management`, `request`, `binder`, `declarer`, `exclusive` | queues, exchanges and bindings |
+// | `message`, `decode`, `names`, `errors` | conversions |
+// | `connection`, `options`, `wire` | connections, each with one session |
 mod backend;
 mod binder;
 mod browse;

@@ -97,7 +97,7 @@ impl Api {
         let response = serde_json::from_slice::<Value>(&body).ok();
         match response {
             Some(response) if status.is_success() => Ok(Some(response)),
-            // Another server's 404 has no such field.
+            // Only RabbitMQ's 404 has this field. That of another server means a wrong URL, and not a missing resource.
             Some(response) if status == StatusCode::NOT_FOUND && response.get("error").is_some() => Ok(None),
             _ => Err(self.refusal(status, &body)),
         }

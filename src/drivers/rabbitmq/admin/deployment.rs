@@ -13,7 +13,8 @@ use crate::error::{Error, ErrorKind, Result};
 /// The longest age that RabbitMQ accepts, 10 years.
 const MAX_AGE_DAYS: u32 = 3650;
 
-/// The keys of a queue's policy that always have the same value.
+/// The keys of a queue's policy that lead its dead letters safely to `<queue>.dlq`. `queue_with_dead_letters` in
+/// `plan.rs` sets them, and would let the deployment's further keys replace them, so `check` refuses them there.
 const OWN_KEYS: [&str; 4] =
     ["dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy", "overflow"];
 
@@ -178,6 +179,7 @@ impl Deployment {
         let exchanges = self.topics.iter().chain([&self.dead_letter_exchange]);
         for name in exchanges.chain(self.queues.keys()).chain([&self.vhost]) {
             check_name(operation, name)?;
+            // A name becomes a segment of a URL path, where `.` and `..` mean directories. RabbitMQ reserves `amq.`.
             if matches!(name.as_str(), "." | "..") || name.starts_with("amq.") {
                 return invalid(format!(
                     "the name {name:?} cannot be used on RabbitMQ; choose a name that \

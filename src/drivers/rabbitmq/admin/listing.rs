@@ -2,6 +2,16 @@
 //!
 //! It requests the queues, their recent history and the policies from the management API. [`read_reports`] then turns
 //! that JSON into reports for the tools, without I/O.
+//!
+//! windlass keeps helper queues beside a queue, which are folded into its report instead of being listed:
+//!
+//! - A *wait queue* holds retries and delayed messages until they are due (see `delay.rs`). To retry over AMQP 0-9-1, a
+//!   consumer publishes a copy there and acks the original, so the broker counts a retry as an ack.
+//! - A *marker* is a queue that signals something. `<queue>.wait.failing` exists while consumers retry all their
+//!   messages. The others are a lock, a sign of crashes, and a record of attempts (see `codec/queue.rs`).
+//!
+//! The broker's counters only grow. The *history* has a sample of each for every 5 s, and a *step* is the time between
+//! two samples. Step 0 is the newest, and ends now.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -20,14 +30,18 @@ use crate::error::{Chain, Error, ErrorKind, Escaped, Result};
 
 const OPERATION: &str = "list queues";
 
+/// The fields of a queue that the API returns. Any other field reads as `Null`, without an error, so add each one that
+/// this file, `policies.rs` or `parking.rs` reads.
 const COLUMNS: &str = "name,type,arguments,effective_policy_definition,consumers,head_message_timestamp,\
     messages_ready,messages_unacknowledged,messages_delayed,messages_dlx,message_stats,policy,operator_policy";
 
+/// The same for the history. `Described::growth` returns 0 for a counter that is not listed here.
 const HISTORY_COLUMNS: &str = "name,messages_details.samples,message_stats.publish_details.samples,\
     message_stats.ack_details.samples,message_stats.deliver_no_ack_details.samples,\
     message_stats.get_no_ack_details.samples,message_stats.deliver_get_details.samples";
 
-/// Outlasts the marker of a failing queue, and the default time after which a queue is stuck.
+/// The length of the history. It must exceed the 150 s for which the marker of a failing queue can outlast an ack, and
+/// the default time after which the tools call a queue stuck.
 const HISTORY_SECONDS: u64 = 200;
 
 /// The history costs the broker about five times as much as the list, so a larger virtual host does without it.
@@ -108,7 +122,7 @@ async fn all(api: &Api, kind: &str, vhost: &str) -> Result<Vec<Value>> {
     }
 }
 
-/// The list of queues is useful without this fact.
+/// Turns an error into an empty result, because the list of queues is useful without this `fact`.
 fn or_empty<T: Default>(result: Result<T>, fact: &'static str) -> T {
     result.unwrap_or_else(|error| {
         tracing::debug!(target: "windlass::overview", fact, error = %Escaped(Chain(&error)), "a fact is unknown");
@@ -213,14 +227,19 @@ impl<'a> Described<'a> {
             || !self.json["effective_policy_definition"][setting].is_null()
     }
 
-    /// Returns true for a queue with which consumers signal something, and which has no message of a program.
+    /// Returns true for a marker, which is not listed. A program's queue could have such a name, so it must also expire
+    /// and be empty, as markers are. Only the retry marker holds messages.
     fn is_marker(&self) -> bool {
         is_marker(self.name)
             && self.has("expires")
             && (self.number("messages_ready").unwrap_or(0) == 0 || self.name.ends_with(RETRY_MARKER))
     }
 
-    /// Returns the destination of a wait queue. A repair deletes its messages, so the name alone is not enough.
+    /// Returns the queue to which a wait queue delivers, or `None` if this is no wait queue.
+    ///
+    /// The tools can delete the messages of a wait queue, and another program's queue can have such a name. So the
+    /// arguments must be those that `delay.rs` sets, too: a TTL, and a dead-letter exchange with the name of the wait
+    /// queue itself.
     fn waits_for(&self) -> Option<&'a str> {
         let (start, delay) = self.name.rsplit_once(".wait.")?;
         let arguments = &self.json["arguments"];
@@ -245,7 +264,8 @@ impl<'a> Described<'a> {
             // The second number has those that are due, and that their queue has not accepted yet.
             messages: wait.number("messages_ready").unwrap_or(0) + wait.number("messages_dlx").unwrap_or(0),
         });
-        // Publishers set this time, and some use milliseconds.
+        // Publishers set this time. If one uses milliseconds, it lies in the future, and `checked_sub` makes the age
+        // unknown.
         let published = self.number("head_message_timestamp").map(Duration::from_secs);
         Report {
             stats,
@@ -279,6 +299,16 @@ impl<'a> Described<'a> {
         }
     }
 
+    /// Returns the counters and the rates of a queue, or `None` if they would miss the work of its consumers.
+    ///
+    /// The broker counts a retry and a delayed publish alike, as a publish to a wait queue. Only a retry comes with an
+    /// ack.
+    ///
+    /// | the queue | publishes to its wait queues count as | so they are |
+    /// |---|---|---|
+    /// | is marked as failing | retries | subtracted from the acks, because those messages have not left |
+    /// | is not marked | retries or delayed publishes | added to the incoming rate, where a retry offsets its own ack |
+    /// | has no wait queues | there are none | no matter: all retries are redeliveries |
     fn totals(&self, waits: &[Self], is_failing: bool) -> Option<Totals> {
         // The counters leave out other protocols than AMQP 0-9-1, and `rates_mode = none` turns them off.
         let sees_consumers = !self.has_consumers() || self.counter("deliver_get") > 0;
@@ -304,7 +334,8 @@ impl<'a> Described<'a> {
             retries_per_minute: if is_failing { delays } else { 0 },
             published: self.counter("publish"),
         };
-        // No counter has the rejections, but each one makes room for a delivery.
+        // `position` must change whenever a consumer works. No counter has the rejections, but each one makes room for a
+        // further delivery, so the deliveries are added.
         let position = settled + self.counter("deliver_get");
         Some(Totals { reported: Some(reported), position: Some(position), ..Totals::new(settled, retries) })
     }

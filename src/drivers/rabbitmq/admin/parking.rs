@@ -1,7 +1,13 @@
-//! Finds the queue in which a dead-letter exchange parks messages, from the descriptions of the management API. Does no I/O.
+//! Finds the *parking queue* of a queue, its *origin*: the one in which its dead-letter exchange leaves dead letters for
+//! good. Reads the descriptions of the management API, and does no I/O.
 //!
-//! The same exchanges also build retry loops and delay queues. What they lead to has live messages, which no purge of dead
-//! letters may reach.
+//! The tools list, redrive and purge that queue as the origin's dead letters. But applications use dead-letter exchanges
+//! for two other patterns, whose targets hold live messages that a purge would destroy:
+//!
+//! - A *delay queue* has no consumers, and dead-letters its messages into a work queue when they expire.
+//! - A *retry loop* dead-letters a rejected message into a queue that later dead-letters it back to the origin.
+//!
+//! So when in doubt, report no parking queue.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -12,6 +18,7 @@ use crate::broker::topology::routing::{Routes, follow, matches};
 use crate::broker::topology::{BindingSpec, Destination, ExchangeSpec, QueueSpec};
 use crate::message::{HeaderValue, Headers};
 
+/// The queues, exchanges and bindings of a virtual host. Until `add_routes`, only the default exchange routes.
 #[derive(Default)]
 pub(super) struct VirtualHost<'a> {
     queues: HashMap<&'a str, &'a Value>,
@@ -32,6 +39,7 @@ impl<'a> VirtualHost<'a> {
             let spec = ExchangeSpec::new(text(exchange, "name"), text(exchange, "type"));
             self.exchanges.insert(spec.name.clone(), ExchangeSpec { arguments: arguments(exchange), ..spec });
         }
+        // The API also lists the implicit binding of each queue to the default exchange, which `follow` does not need.
         for binding in bindings.iter().filter(|binding| binding["source"] != "") {
             let [destination, source, key] =
                 ["destination", "source", "routing_key"].map(|name| text(binding, name));
@@ -58,12 +66,13 @@ impl<'a> VirtualHost<'a> {
     pub(super) fn parking_queue(&self, origin: &str) -> Option<String> {
         let [target] = Vec::from_iter(self.targets(origin)).try_into().ok()?;
         let has_ttl = !self.setting(origin, "message-ttl").is_null();
-        // Nobody consumes a delay queue. Its messages leave by a TTL, or into a queue that is consumed.
+        // Nobody consumes a delay queue. Its TTL can be set on each message, where the API does not show it, so a
+        // consumer on the target is a sign, too.
         let is_delay_queue = !self.is_consumed(origin) && (has_ttl || self.is_consumed(&target));
         (!is_delay_queue && !self.leads_back(origin)).then_some(target)
     }
 
-    /// An argument wins over a policy.
+    /// Returns a setting of a queue by its name in a policy, or `Null`. The argument `x-<name>` wins over the policy.
     fn setting(&self, queue: &str, name: &str) -> &Value {
         let Some(queue) = self.queues.get(queue) else { return &Value::Null };
         queue["arguments"].get(format!("x-{name}")).unwrap_or(&queue["effective_policy_definition"][name])
@@ -90,7 +99,14 @@ impl<'a> VirtualHost<'a> {
         reached.filter(|queue| self.queues.contains_key(&**queue)).collect()
     }
 
-    /// Returns keys that the messages of `origin` can have. A pattern stands for the keys that it matches.
+    /// Returns the routing keys that the messages of `origin` can have. Without a `dead-letter-routing-key`, the broker
+    /// dead-letters a message with the key that it was published with, which the API does not show. The candidates are:
+    ///
+    /// - the key of each binding of the dead-letter `exchange` that could also have led a message into `origin`;
+    /// - the key of each binding of `origin`;
+    /// - the name of `origin`, which is the key of a message from the default exchange.
+    ///
+    /// The pattern of a topic binding is used as a key, and stands for the keys that it matches.
     fn possible_keys(&self, origin: &str, exchange: &str) -> BTreeSet<String> {
         let (incoming, outgoing) = (self.bindings_of_queue(origin), self.bindings_from(exchange));
         let can_arrive = |out: &&BindingSpec| {
@@ -100,7 +116,11 @@ impl<'a> VirtualHost<'a> {
         bindings.map(|binding| binding.key.clone()).chain([origin.to_owned()]).collect()
     }
 
-    /// Returns true for a retry loop. A message can keep its own key on the way, so each exchange of `origin` counts.
+    /// Returns true for a retry loop: dead-lettering from queue to queue can bring a message back to `origin`.
+    ///
+    /// `targets` guesses the keys from the bindings of each queue, and can miss one that a message has kept since
+    /// `origin`. So a queue that leaves the key unchanged also closes the loop if it dead-letters to any exchange that
+    /// feeds `origin`, whatever the binding. The default exchange feeds every queue.
     fn leads_back(&self, origin: &str) -> bool {
         let incoming = self.bindings_of_queue(origin);
         let (mut pending, mut visited) = (Vec::from_iter(self.targets(origin)), BTreeSet::new());
@@ -138,7 +158,8 @@ impl Routes for VirtualHost<'_> {
     }
 }
 
-/// Keeps only the values that are texts. No other one matters for a message without headers.
+/// Returns the arguments of an exchange or a binding, with `Null` for each value that is not text. Routes are followed
+/// for a message without headers, for which no such value matters.
 fn arguments(object: &Value) -> Headers {
     let all = object["arguments"].as_object().into_iter().flatten();
     all.map(|(name, value)| (name.as_str(), value.as_str().map_or(HeaderValue::Null, HeaderValue::from)))

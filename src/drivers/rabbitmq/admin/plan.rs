@@ -1,5 +1,20 @@
 //! Compares a [`Deployment`] with the broker, and lists the requests that would remove the differences. It only reads:
 //! [`Admin::apply`](super::Admin::apply) sends the requests.
+//!
+//! Each difference becomes a *step*, which is a request, or a *conflict*, which is a text for an administrator. RabbitMQ
+//! can replace a policy, a password or permissions, but not the type or the arguments of a queue or an exchange. The
+//! `Scope` decides the rest:
+//!
+//! | the object | `Scope::All` (`Admin::apply`) | `Scope::Missing` (`create_queues`, connecting) |
+//! |---|---|---|
+//! | is missing | step | step, unless it serves an existing queue |
+//! | the policy of an existing queue, a password or permissions differ | step | conflict |
+//! | a dead-letter policy has the limits of windlass 0.1 (`retention.rs`) | step | step |
+//! | an exchange differs | conflict | conflict |
+//! | a queue differs, or another policy overrides ours | conflict | not checked |
+//!
+//! The text of a step also identifies it: after a refusal, `apply` plans again, and goes on if that text is gone. It is
+//! logged, so it must not contain a user name or a password.
 
 use std::fmt;
 
@@ -96,6 +111,8 @@ impl<'a> Planner<'a> {
                 true => api.get(&["policies", vhost, &policy_name(&dead_letters)]).await?,
                 false => planner.lift_old_limits(deployment, &dead_letters).await?,
             };
+            // Both calls of `conflict_if_existing` start here. So with `Scope::Missing`, an existing queue also withdraws
+            // the steps for its missing dead-letter queue. The step of `lift_old_limits` comes earlier, and so it stays.
             let first = planner.steps.len();
             let retention = retention::definition(deployment, has_own_overflow);
             planner.queue(&retention::new_queue(deployment, &dead_letters), found_policy, retention).await?;
@@ -124,7 +141,8 @@ impl<'a> Planner<'a> {
         self.steps.push(Step { text, request });
     }
 
-    /// Turns the steps from `first` on into a conflict, if `path` exists and is outside of the scope.
+    /// With `Scope::Missing`, replaces the steps from the index `first` on by one conflict, if the object at `path`
+    /// exists.
     async fn conflict_if_existing(
         &mut self,
         first: usize,
@@ -156,6 +174,7 @@ impl<'a> Planner<'a> {
     }
 
     async fn user(&mut self, deployment: &Deployment) -> Result<()> {
+        // The service's permissions would replace those of the administrator, so the two must be different users.
         let Some(user) = deployment.user.as_ref().map(|user| user.0.as_str()) else { return Ok(()) };
         if user == self.api.user() {
             return Err(self
@@ -173,6 +192,7 @@ impl<'a> Planner<'a> {
                 self.step("create the user".to_owned(), Request::put(["users", user], body));
             }
             (Some(found), Some(password)) if !has_password(found, &password.0) => {
+                // The request replaces the whole user, so it repeats the tags.
                 let body = json!({"password": password.0, "tags": found["tags"]});
                 self.step("change the password of the user".to_owned(), Request::put(["users", user], body));
                 self.conflict_if_existing(
@@ -211,8 +231,11 @@ impl<'a> Planner<'a> {
         self.step(text, Request::put(path, wanted));
     }
 
-    /// Removes the limits that only a default has set, even where nothing else may change, because they delete dead letters.
-    /// Returns the policy of the dead-letter queue as it works afterwards.
+    /// Adds the step that removes the default limits of windlass 0.1 from the policy of a dead-letter queue. They delete
+    /// dead letters, so this is the one change that `Scope::Missing` makes to an existing queue. `Scope::All` needs no
+    /// such step, because it replaces the whole policy.
+    ///
+    /// Returns the policy as it will be afterwards, for the comparison with the deployment.
     async fn lift_old_limits(&mut self, deployment: &Deployment, queue: &str) -> Result<Option<Value>> {
         let name = policy_name(queue);
         let path = ["policies", self.vhost, &name];
@@ -225,7 +248,8 @@ impl<'a> Planner<'a> {
             "definition": retention::without_old_defaults(&old["definition"], deployment),
         });
         self.set(&format!("policy {name:?}"), path, found, lifted.clone());
-        // This is the broker's default, so it does not differ from a deployment.
+        // `drop-head` is the broker's default, and a deployment leaves it out. Comparing it would report a false
+        // conflict.
         if let Some(definition) = lifted["definition"].as_object_mut() {
             definition.retain(|key, value| key != "overflow" || *value != "drop-head");
         }
@@ -279,7 +303,7 @@ impl<'a> Planner<'a> {
         self.queue(&standard_queue(queue), found, policy).await
     }
 
-    /// Adds the steps for a queue and its policy.
+    /// Adds the steps for a queue and its policy, and the conflicts that would keep that policy from working.
     async fn queue(
         &mut self,
         queue: &QueueSpec,
@@ -308,12 +332,13 @@ impl<'a> Planner<'a> {
         let wanted = json!({"type": "quorum", "durable": true, "auto_delete": false, "exclusive": false});
         let mut different = differences(&found, &wanted);
         let arguments = &found["arguments"];
-        // The arguments of `create_queue` lead to the same dead-letter queue as the policy.
+        // A dead-letter argument wins over the policy. Those of `create_queue` differ from it, but are no conflict: they
+        // lead to the same dead-letter queue, through the default exchange.
         let is_direct = arguments["x-dead-letter-exchange"] == ""
             && arguments["x-dead-letter-routing-key"] == dead_letter_queue(name);
         different.extend(overrides(&definition, |key| match key {
             "dead-letter-exchange" | "dead-letter-routing-key" if is_direct => &Value::Null,
-            // In a quorum queue, the policy wins.
+            // In a quorum queue, the policy's `overflow` wins over the argument. `Null` means that nothing overrides it.
             "overflow" => &Value::Null,
             _ => &arguments[format!("x-{key}")],
         }));
@@ -321,7 +346,10 @@ impl<'a> Planner<'a> {
         self.other_policies(name, &policy, &definition, &found).await
     }
 
-    /// Finds policies that replace or restrict the one of a queue. The broker reports new ones after some seconds.
+    /// Adds a conflict for each policy that displaces or restricts `own`, the deployment's policy for the queue `name`.
+    ///
+    /// `found` describes the queue before this plan, and lags by some seconds. So it can name a policy with a lower
+    /// priority, which ours displaces, and which is therefore no conflict.
     async fn other_policies(
         &mut self,
         name: &str,
@@ -364,6 +392,8 @@ impl<'a> Planner<'a> {
     }
 }
 
+/// Returns the name of the policy that a deployment writes for a queue. Brokers store it, and later plans and
+/// `policies.rs` recognize the policy by it, so it must not change.
 pub(super) fn policy_name(queue: &str) -> String {
     format!("windlass.{queue}")
 }
@@ -395,7 +425,11 @@ fn differences(found: &Value, wanted: &Value) -> Vec<String> {
     all
 }
 
-/// Returns the keys of a policy that another setting of the same queue overrides. The lower of two numbers applies.
+/// Returns the keys of a policy that another setting of the same queue overrides. `other` returns that setting, or
+/// `Null`.
+///
+/// Of two numbers, the broker applies the lower, unless that is negative, which means no limit. Any other value overrides
+/// the policy if it differs.
 fn overrides<'a>(definition: &Value, other: impl Fn(&str) -> &'a Value) -> Vec<String> {
     let definition = definition.as_object().into_iter().flatten();
     let overridden = definition.filter(|(key, wanted)| match (other(key), wanted.as_i64()) {
@@ -418,7 +452,8 @@ fn exactly(name: &str) -> String {
     pattern + "$"
 }
 
-/// Returns true if this is the user's password. RabbitMQ stores a salt of 4 bytes, followed by the hash.
+/// Returns true if this is the user's password. RabbitMQ stores a salt of 4 bytes, followed by the hash of salt and
+/// password. With an unknown algorithm, the password counts as different.
 fn has_password(user: &Value, password: &str) -> bool {
     let hash = BASE64.decode(user["password_hash"].as_str().unwrap_or_default()).unwrap_or_default();
     let Some((salt, hash)) = hash.split_at_checked(4) else { return false };

@@ -76,11 +76,13 @@ impl QueueType {
         !unsupported.iter().any(|keys| keys.contains(&key))
     }
 
-    /// Takes the `overflow` of the policy and the argument `x-overflow`. Returns `None` if neither is set.
+    /// Returns what a full queue does, from the `overflow` of its policy and its argument `x-overflow`. If both are set,
+    /// a classic queue follows the argument, and a quorum queue the policy. Returns `None` if neither is set, in which
+    /// case RabbitMQ drops the head.
     pub(super) fn overflow(self, of_policy: Option<&str>, argument: Option<&str>) -> Option<Overflow> {
         let mode = if self == Self::Classic { argument.or(of_policy) } else { of_policy.or(argument) };
         Some(match (mode?, self) {
-            // A quorum queue accepts `reject-publish-dlx`, but does not support it.
+            // A quorum queue accepts `reject-publish-dlx`, but treats it as `drop-head`.
             ("reject-publish", _) | ("reject-publish-dlx", Self::Classic) => Overflow::Rejects,
             _ => Overflow::Drops,
         })

@@ -1,6 +1,17 @@
-//! The arguments and the policy of a dead-letter queue. Does no I/O.
+//! The arguments and the policy that a `Deployment` gives to a dead-letter queue. Does no I/O.
 //!
-//! A full dead-letter queue refuses further letters, unless the deployment has chosen to keep only the newest.
+//! A full dead-letter queue refuses further letters, because of its argument `x-overflow`, unless the deployment has
+//! chosen to keep only the newest. RabbitMQ cannot change an argument, but on a quorum queue a policy overrides this one:
+//!
+//! | `dead_letter_max_messages` | a new queue gets | the policy has `overflow` |
+//! |---|---|---|
+//! | not set | `x-overflow: reject-publish` | never |
+//! | set | no `x-overflow`, so the broker drops the head | `drop-head`, only if an existing queue has `x-overflow` |
+//!
+//! windlass 0.1 always wrote a TTL, a length limit and `overflow: drop-head` into the policy, and its queues have no
+//! `x-overflow`. Its *old defaults* for the two limits delete dead letters although nobody has asked for that, so
+//! `plan.rs` *lifts* (removes) them, and `policies.rs` warns about them. `found` is always the definition that the broker
+//! has now.
 
 use serde_json::{Value, json};
 
@@ -23,10 +34,10 @@ pub(super) fn has_own_overflow(queue: &Value) -> bool {
     !queue["arguments"][OVERFLOW].is_null()
 }
 
-/// Returns the definition of the policy.
+/// Returns the definition of the policy. `has_own_overflow` is true if the queue exists with the argument `x-overflow`.
 ///
-/// It has an `overflow` only to override that of the queue. On any other queue, the key is the sign of a policy from
-/// windlass 0.1.
+/// Do not write `overflow` for any other queue, although `drop-head` is the default there. `is_old` would take the policy
+/// for one of windlass 0.1, and a chosen limit that equals an old default would be reported as a hazard.
 pub(super) fn definition(deployment: &Deployment, has_own_overflow: bool) -> Value {
     let mut definition = json!({ "delivery-limit": DELIVERY_LIMIT });
     if let Some(days) = deployment.dead_letter_max_age_days {
@@ -41,6 +52,8 @@ pub(super) fn definition(deployment: &Deployment, has_own_overflow: bool) -> Val
     definition
 }
 
+/// Returns true if a definition has the three keys of windlass 0.1. A new one can have them, too, but only for a queue
+/// with `x-overflow`, so callers must rule that out with `has_own_overflow`.
 fn is_old(found: &Value) -> bool {
     found["overflow"] == "drop-head" && OLD_DEFAULTS.iter().all(|(key, _)| !found[key].is_null())
 }
@@ -50,7 +63,8 @@ pub(super) fn is_old_default(found: &Value, key: &str) -> bool {
     is_old(found) && OLD_DEFAULTS.iter().any(|(name, default)| *name == key && found[key] == *default)
 }
 
-/// Returns a definition from windlass 0.1 without the defaults that the deployment does not ask for. Others stay the same.
+/// Returns a definition from windlass 0.1 without each old default for which the deployment sets no limit. It also loses
+/// `overflow`, so that it no longer counts as old. A definition without an old default stays the same.
 pub(super) fn without_old_defaults(found: &Value, deployment: &Deployment) -> Value {
     let has_default = OLD_DEFAULTS.iter().any(|(key, _)| is_old_default(found, key));
     let Some(mut kept) = found.as_object().filter(|_| has_default).cloned() else { return found.clone() };

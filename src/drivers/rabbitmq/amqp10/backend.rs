@@ -1,5 +1,13 @@
 //! Implements [`Backend`] and [`Tools`] over AMQP 1.0. Each management call opens its own connection, and each source
 //! has one.
+//!
+//! | term | meaning | see |
+//! |---|---|---|
+//! | restorer | declares the queues and bindings of these calls again after a lost connection | `restore.rs` |
+//! | lock | lets one process at a time create or delete a queue; it ends with the session of its `node` | `restore/lock.rs` |
+//! | claim | the exclusive queue of `Broker::claim`, which only its source's connection can bind or delete | `exclusive.rs` |
+//! | wait queue | holds the retries or delayed messages of another queue, as a part of a *delay path* | `wait_queues.rs` |
+//! | own settings | those that windlass gives an object; the restorer recreates no other one | `restore/own_calls.rs` |
 
 use std::sync::Arc;
 
@@ -53,7 +61,7 @@ pub(super) struct Amqp10Backend {
     restorer: Arc<Restorer>,
     delay_paths: Arc<DelayPathBuilder>,
     priorities: PriorityGuard<Arguments>,
-    /// Also finishes wait queues.
+    /// Runs the restorer, and `wait_queues::finish`. Each source shares it, so dropping the backend does not end it.
     restorer_task: Arc<AbortOnDropHandle<()>>,
     /// The tasks that close the links of cancelled calls of `browse`.
     closing: TaskTracker,
@@ -109,6 +117,8 @@ impl Amqp10Backend {
         Amqp10Driver::new(subscription, Arc::clone(&self.publisher))
     }
 
+    /// Publishes to a queue. The default exchange replaces the routing key with the name of the queue. So a copy that
+    /// must keep its key, as in a redrive, goes through the exchange at the end of the queue's delay path instead.
     async fn send(&self, queue: &str, message: Message) -> Result<()> {
         if !message.is_copy() || !DelayPath::is_needed(queue, &message) {
             return self.publisher.publish(queue, &message).await;
@@ -171,6 +181,7 @@ impl Backend for Amqp10Backend {
             node.lock(queue).await?;
             let dead_letters = dead_letter_queue(queue);
             let mut missing = Vec::new();
+            // The dead-letter queue comes first, so that it exists before the broker can move a message there.
             for name in [&dead_letters, queue] {
                 match node.describe(name).await {
                     Ok(found) => {
@@ -179,6 +190,7 @@ impl Backend for Amqp10Backend {
                         let own_settings = found.declaration.own_settings(name);
                         self.restorer.with_record(|record| record.calls().add_queue(name, own_settings));
                     }
+                    // The user may not see its arguments, so the queue is accepted as it is, and is not restored.
                     Err(error) if is_forbidden(&error) && node.exists(name).await? => {}
                     Err(error) if is_forbidden(&error) || error.kind() == ErrorKind::NotFound => {
                         missing.push(name)
@@ -210,17 +222,19 @@ impl Backend for Amqp10Backend {
 
     fn delete_queue<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            // This waits for the restorer, which may need the lock.
+            // Forget the queue before taking the lock: this waits for the restorer's declarations, which may need that
+            // lock.
             self.restorer.forget_queue(queue).await;
             let mut node = self.manage("delete queue");
             node.lock(queue).await?;
-            // A missing exchange would end the session that holds the lock.
+            // The search uses a second connection, because a missing exchange would end the session that holds the lock.
             let waits = match wait_queues::find(&mut self.manage("delete queue"), queue).await {
                 // The broker shows them only to a user who may use them.
                 Err(error) if is_forbidden(&error) => FoundWaitQueues::new(queue),
                 found => found?,
             };
-            // Their messages would reach the next queue of this name.
+            // Wait queues go first, or a failure could leave their messages to the next queue of this name. Their
+            // exchanges go last, because `find` needs those to continue an interrupted deletion.
             for wait in &waits.queues {
                 node.delete(wait).await.map_err(|error| error.with_context("wait queue", wait))?;
             }
@@ -279,7 +293,8 @@ impl Backend for Amqp10Backend {
                 self.restorer.with_record(|record| record.calls().owns_exchange(exchange).is_some());
             let found = match declared {
                 Some(found) => found,
-                // Asks once, because the broker logs each conflict and each refusal.
+                // The restorer may create the exchange again only if it has windlass's settings, and only a declaration
+                // shows that. It is sent once for each exchange, because the broker logs each conflict and each refusal.
                 None if is_known => return Ok(()),
                 None => binder.node.declare_exchange(exchange, "topic").await?,
             };

@@ -1,6 +1,7 @@
-//! Adds and removes the bindings of one queue, through the management node.
+//! Adds and removes the bindings of one queue, through RabbitMQ's management node (see `management.rs`).
 //!
-//! A claimed queue is exclusive to the connection of its source, so its requests are repeated on that connection.
+//! A *claimed* queue, from `Broker::claim`, is exclusive to the connection of its source. RabbitMQ refuses to bind it
+//! from any other one, so a request that is refused for that reason is repeated on the source's connection.
 
 use std::sync::Arc;
 
@@ -36,9 +37,9 @@ impl Binder<'_, '_> {
         ]);
         let response = self.send(Request { method: "POST", address: "/bindings".into(), body }).await?;
         let Err(refused) = response.body(self.node.operation) else { return Ok(true) };
-        // If the queue is what is missing, this returns the error for that.
+        // The broker refuses a missing queue and a missing exchange with the same status. This returns `NotFound` for the
+        // queue, and the text below identifies the exchange.
         self.node.describe(self.queue).await?;
-        // All refusals have the same status.
         if refused.message().is_some_and(|text| text.starts_with("no exchange")) {
             Ok(false)
         } else {
@@ -63,7 +64,8 @@ impl Binder<'_, '_> {
         Err(Error::new(ErrorKind::NotFound, self.node.operation).with_message(text))
     }
 
-    /// Creates the exchange if it is missing, and then returns the result of that.
+    /// Binds the queue, and first creates a missing exchange as a topic exchange. Returns `None` if the exchange existed,
+    /// and otherwise the result of its declaration, which is `Foreign` if another program has created it in between.
     pub(super) async fn bind(&mut self, exchange: &str, pattern: &str) -> Result<Option<Exchange>> {
         if self.try_bind(exchange, pattern).await? {
             return Ok(None);

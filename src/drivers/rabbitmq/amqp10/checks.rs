@@ -1,7 +1,13 @@
-//! Finds out if a source can work, and if its dead letters would arrive.
+//! Finds out if a source can work, and if its dead letters would arrive. The engine runs this check when the source
+//! opens, after errors, and once a minute. The driver reads the queue's arguments from the last result.
 //!
-//! The broker moves dead letters without `native_dead_letters` if the arguments of the queue lead to the same dead-letter
-//! queue. That needs the arguments that `create_queue` sets.
+//! A dead letter is either *moved* by the broker, through the queue's `x-dead-letter-exchange`, or *copied*: the source
+//! publishes it, and then acks the original. `Description::moves_dead_letters_to` decides which. A move needs no
+//! permission, but the broker does not confirm it, so its destination must exist beforehand. The broker moves letters
+//! with the option `native_dead_letters`, and also without it if the queue has the arguments of `create_queue`.
+//!
+//! During a memory or disk *alarm*, RabbitMQ answers no management request. Consumers must run to end the alarm, so a
+//! check then succeeds without learning anything.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -83,7 +89,9 @@ impl Checks {
         match node.connect().await {
             Ok(()) => self.inspect(&mut node, server, view, request.is_first).await?,
             Err(error) if request.is_first => return Err(error),
-            // An open link outlasts a changed password and a limit for connections. Otherwise, its fetches fail.
+            // This new connection can fail while the source's open one works, as after a changed password or at a
+            // connection limit. So the error must not stop the source. If the broker is really down, its fetches report
+            // that.
             Err(error) => {
                 let error = Chain(&error);
                 tracing::debug!(target: LOG, queue = view.queue, error = %Escaped(&error), "cannot check the queue");
@@ -98,6 +106,7 @@ impl Checks {
         Ok(findings)
     }
 
+    /// Describes the queue, tests the destination of its dead letters, and stores both. Stores nothing during an alarm.
     async fn inspect(
         &self,
         node: &mut Management<'_>,
@@ -107,7 +116,8 @@ impl Checks {
     ) -> Result<()> {
         let Some(queue) = node.try_describe(view.queue).await? else { return Ok(()) };
         queue.check_type(view.options)?;
-        // Later, the link of the source shows this, and a second consumer could disturb it.
+        // Tests the permission to read by attaching a consumer. Later, the link of the source shows that, and a second
+        // consumer could disturb it.
         if is_first && let Access::Forbidden(error) = node.try_reading(view.queue).await? {
             return Err(error);
         }
@@ -115,6 +125,8 @@ impl Checks {
         let dead_letters = match last.filter(|last| SystemClock.now() < last.valid_until) {
             Some(last) => last,
             None => {
+                // `NotFound` and `Invalid` are verdicts on the options, and are stored. Any other error means that the
+                // test itself has failed, and leaves the last result in place.
                 let found = match inspect_dead_letters(node, &queue, view.options).await {
                     Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Invalid) => {
                         return Err(error);
@@ -126,6 +138,7 @@ impl Checks {
                 DeadLetterCheck { found, valid_until: after(SystemClock.now(), valid_for) }
             }
         };
+        // Logs the arguments with which the broker can drop messages, at the first check and whenever they have changed.
         if self.read(|known| *known == queue.declaration) != Some(true) {
             let address = QueueAddress {
                 virtual_host: &server.options.virtual_host,
@@ -144,6 +157,15 @@ impl Checks {
 }
 
 /// Returns an error if the options cannot work, and a warning if dead letters may be held up or dropped.
+///
+/// `is_chosen` means that the program has named the dead-letter queue, which windlass then never creates.
+///
+/// | `native_dead_letters` | `is_moved` | `is_chosen` | what is tested |
+/// |---|---|---|---|
+/// | yes | yes | any | the target of the queue's dead-letter exchange |
+/// | yes | no | no | nothing: the queue has no such exchange, which is an error |
+/// | yes | no | yes | the chosen queue, which gets copies, so the option has no effect |
+/// | no | any | any | the dead-letter queue, and for copies also the permission to publish |
 async fn inspect_dead_letters(
     node: &mut Management<'_>,
     queue: &Description,
@@ -154,6 +176,7 @@ async fn inspect_dead_letters(
     if options.native_dead_letters && (is_moved || !is_chosen) {
         return inspect_native(node, queue, options).await;
     }
+    // A source that reads a dead-letter queue, or that discards its dead letters, needs no other queue for them.
     if name == queue.name || options.discard_dead_letters {
         return Ok(None);
     }

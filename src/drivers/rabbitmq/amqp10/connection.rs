@@ -32,7 +32,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Opens a connection. The caller reports it, unless it lasts only for one call.
+    /// Opens a connection to the first host that answers. If it lasts longer than one call, pass the host to
+    /// `Dialer::connected`, so that the program gets its connection events.
     pub(super) async fn open(&self) -> Result<(Session, Address)> {
         let options = &self.options;
         // This future is large.
@@ -68,7 +69,8 @@ pub(super) async fn with_timeout<T>(
     reply.unwrap_or_else(|| Err(Error::new(ErrorKind::Timeout, operation)))
 }
 
-/// Waits for a reply that the nodes of a queue must agree on, for at most 5 s.
+/// Like `with_timeout`, for a reply that a majority of a quorum queue's nodes must agree on. The error then names the
+/// queue, because the connection itself may be healthy.
 pub(super) async fn from_queue<T>(
     operation: &'static str,
     queue: &str,

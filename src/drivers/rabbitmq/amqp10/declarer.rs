@@ -40,7 +40,8 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Only its source can create a claimed queue, because the queue belongs to the connection of that source.
+    /// Checks the exclusive queue of `Broker::claim`, instead of declaring it. Such a queue belongs to the connection
+    /// that creates it, so only its source can bring it back, by reconnecting. The restorer tries again after `Failed`.
     fn check_claim(&self, queue: &str) -> Declared {
         // Reading shows if the connection has ended.
         if self.claims.slot(queue).is_some_and(|slot| slot.with(Link::read_arrived).is_ok()) {
@@ -51,6 +52,7 @@ impl Session<'_> {
     }
 
     async fn declare(&mut self, object: &Object) -> Result<Declared> {
+        // True in the good case: the object has the settings that windlass asks for, or is not compared.
         let has_own_settings = match object {
             Object::Exchange(exchange) => {
                 match self.node.declare_exchange(&exchange.name, &exchange.kind).await? {
@@ -87,7 +89,8 @@ impl Session<'_> {
         {
             return Ok(self.check_claim(&queue.name));
         }
-        // A broker that answers nothing, or blocks all requests, says nothing about this object.
+        // A broker that is down, or that blocks all requests in a memory or disk alarm, says nothing about this object.
+        // So those errors end the whole attempt, whereas a refusal below is recorded as the failure of this object.
         self.node.connect().await?;
         self.node.check_alarm()?;
         match self.declare(object).await {
@@ -103,8 +106,9 @@ fn refused(text: String) -> Error {
     Error::new(ErrorKind::Refused, OPERATION).with_message(text)
 }
 
-/// The management node gets one request at a time, so each call handles only the first item of its list. The
-/// [`Binder`] finds the connection of a claim, so no request needs its [`Via`].
+/// The management node gets one request at a time, so each call handles only the first item of its list, and the restorer
+/// asks again for the rest. [`Via`] says which connection to use, and is ignored: only the bindings of a claim need a
+/// particular one, and the [`Binder`] finds that.
 impl Requests for Session<'_> {
     fn restore<'a>(&'a mut self, _: Via, objects: &'a [Object]) -> BoxFuture<'a, Result<Vec<Declared>>> {
         Box::pin(async move { Ok(vec![self.restore_one(&objects[0]).await?]) })

@@ -35,12 +35,14 @@ pub(super) const PRIORITY: &str = "x-basic-priority";
 
 /// Decodes a received message. Its annotation [`DEATHS`] becomes a list, and it can gain [`PRIORITY`].
 pub(super) fn decode(payload: &[u8]) -> Result<Amqp<Body<Value>>, String> {
-    // `serde_amqp` cannot read arrays of maps. Changing one bit of the type code turns this array into bytes.
+    // `serde_amqp` cannot read arrays of maps, and the deaths are one. Clearing one bit turns the type code `e0` or `f0`
+    // into `a0` or `b0`: bytes, with the same size field. `read_maps` then reads the array from the unchanged payload.
     let (mut patched, deaths) = (Cow::Borrowed(payload), find_deaths(payload));
     if let Some(deaths) = deaths {
         patched.to_mut()[payload.len() - deaths.len()] &= !0x40;
     }
-    // `serde_amqp` would overflow the stack, which ends the process.
+    // Any producer can send deeply nested values, at which `serde_amqp` would overflow the stack. That ends the process,
+    // and cannot be caught, so the whole payload is checked first.
     let mut rest = &patched[..];
     while !rest.is_empty() {
         next_value(&mut rest).ok_or(MALFORMED)?;

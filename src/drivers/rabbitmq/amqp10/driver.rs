@@ -1,12 +1,23 @@
 //! Implements [`Driver`] for one queue over AMQP 1.0, on a [`Link`] that reconnects when it is needed.
 //!
-//! A quorum queue delays a retry itself, and usually moves a dead letter: the outcome `Modified` tells it to, and
-//! carries the changed headers as annotations. Otherwise, as for an exclusive queue, a copy is published, and the
-//! original is accepted only after its confirmation.
+//! A delivery is settled with an *outcome*. `Modified` tells a quorum queue to delay or dead-letter the message, and
+//! carries the changed headers as annotations. Where the broker cannot do that, the source publishes a *copy*, and
+//! accepts the original only after the copy's confirmation, so that a crash duplicates the message and never loses it.
 //!
-//! `link.rs` has the credit and the deliveries, and `subscription.rs` opens the link. `Usage::Own` means the exclusive
-//! queue of `claim` or `subscribe`. The *restorer* (`restore.rs`) declares queues and bindings again after a lost
-//! connection.
+//! | action | shared queue | exclusive queue (`Usage::Own`: that of `claim` or `subscribe`) |
+//! |---|---|---|
+//! | remove | `Accepted` | `Accepted` |
+//! | requeue | `Released` | `Released` |
+//! | retry | `Modified`, with a delivery time | a copy, which waits in a wait queue (`wait_queues.rs`) |
+//! | dead-letter | `Modified` if the broker *moves* it (`prepare_moves`), or else a copy | a copy |
+//!
+//! If a retry fails with `Refused`, the engine keeps the message unsettled, and lets it wait in the process. After most
+//! other errors, it requeues the message, which repeats the same attempt without a delay. So the kind of an error
+//! matters.
+//!
+//! `link.rs` has the credit and the deliveries, and `subscription.rs` opens the link. The *restorer* (`restore.rs`)
+//! declares queues and bindings again after a lost connection. During a memory or disk *alarm*, the broker delivers
+//! messages, but accepts neither copies nor management requests.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -59,8 +70,10 @@ pub(super) struct Amqp10Driver {
     receiver: Reconnecting<Receiver>,
     /// Held while the credit changes, because only one task can wait for the reply.
     changing: Mutex<()>,
+    /// The last time at which the dead-letter queue was known to exist, so that not every letter has to check that.
     dead_letters_seen: LastSeen,
-    /// `None` for an exclusive queue, which no other process continues.
+    /// The name of the queue that records the attempts of retries in this process (`retry_marker.rs`). `None` for an
+    /// exclusive queue, which no other process continues, for a scan, and if the name would be too long.
     retry_marker: Option<String>,
 }
 
@@ -103,11 +116,14 @@ impl Amqp10Driver {
         }
     }
 
+    /// Returns true if the queue has the arguments of `create_keyed_queue`, so that the order of each key must be kept.
     fn is_keyed(&self) -> bool {
         self.subscription.checks.read(|queue| keyed::obstacle(&queue.arguments).is_none()) == Some(true)
     }
 
-    /// Returns `None` unless the queue sorts, and the source may probe it and reorder its messages.
+    /// Returns `Some` if the queue sorts by priority, and the engine may ask it for further messages to find urgent ones.
+    /// That requeues and reorders messages, which a single active consumer or a queue that delays requeues does not
+    /// allow.
     fn sorted_queue(&self) -> Option<SortedQueue> {
         let scale = self.subscription.checks.read(|queue| {
             let is_free = !queue.has_single_consumer() && !queue.delays_requeues();
@@ -122,7 +138,8 @@ impl Amqp10Driver {
     }
 
     async fn connect(&self) -> Result<Arc<Receiver>> {
-        // The queue or the host has worked before, or was not checked. Either can be replaced again.
+        // Each error counts as transient, because a missing queue or a refused login can be repaired while the source
+        // runs.
         let receiver = self.receiver.get().await.map_err(|error| error.with_transient(true))?;
         receiver.slot.set_released(false);
         Ok(receiver)
@@ -162,6 +179,7 @@ impl Amqp10Driver {
 struct Settlement<'a> {
     driver: &'a Amqp10Driver,
     receiver: &'a Receiver,
+    /// The result of `prepare_moves`, which the first dead letter of the batch runs for all.
     is_moved: OnceCell<Result<bool>>,
 }
 
@@ -230,6 +248,8 @@ impl Settlement<'_> {
         let stored = if delay.is_zero() && !DelayPath::is_needed(queue, copy) {
             publisher.publish_for(name, &names::queue(queue), copy, OnOutage::Fail).await
         } else {
+            // A subscriber's wait queues must expire, because its queue never returns under the same name. For that
+            // reason, they also need no connection number to tell them apart.
             let group = if exclusive == Exclusive::Subscriber { Group::Temporary(0) } else { Group::Usual };
             let target = TargetQueue {
                 server: &subscription.server,
@@ -282,8 +302,9 @@ impl Settlement<'_> {
 
     /// Returns true if the broker moves the dead letters of this batch, and makes sure that their destination exists.
     ///
-    /// The arguments do not show whether the broker would keep them otherwise: a policy with `overflow` ends at-least-once
-    /// dead-lettering, and no client can read it.
+    /// The broker does not confirm a move, and drops a letter without a destination unless the queue dead-letters at
+    /// least once. The arguments do not prove that it does: a policy with `overflow` ends that, and no client can read
+    /// policies. So each batch checks.
     async fn prepare_moves(&self) -> Result<bool> {
         let Subscription { server, queue, options, .. } = &*self.driver.subscription;
         let mut node = Management::new(server, "dead-letter");
@@ -295,7 +316,8 @@ impl Settlement<'_> {
             }
         };
         let Some(target) = description.moves_dead_letters_to(options) else { return Ok(false) };
-        // The link may still work. The letter then waits, instead of running again.
+        // The check needs a new connection, which can fail while the link still works. So report a refusal, and not a
+        // lost connection. The engine then lets the letter wait, and offers it again without running its handler.
         let unchecked = |advice: &str, error: Error| {
             let text = format!("cannot check that the destination of the dead letter exists; {advice}");
             Error::new(ErrorKind::Refused, "dead-letter").with_message(text).with_source(error)
@@ -318,7 +340,8 @@ impl Settlement<'_> {
         Ok(true)
     }
 
-    /// Returns true if no option is about the dead-letter queue.
+    /// Returns true if dead letters go to the default `<queue>.dlq`. A queue that an option chooses is never created
+    /// here.
     fn may_create_queue(&self) -> bool {
         let options = &self.driver.subscription.options;
         options.dead_letter_queue.is_none() && !options.native_dead_letters
@@ -405,7 +428,8 @@ impl Driver for Amqp10Driver {
             Usage::Consume => checks.check(request, server, View { queue, options }).await?,
             _ => Findings::default(),
         };
-        // A claim loses its bindings with its link.
+        // Asks for another check soon if bindings may still have to be restored. An exclusive queue loses them with its
+        // link.
         findings.is_provisional |= !has_link && (*purpose != Usage::Consume || restorer.is_restoring(queue));
         restored.map(|()| findings)
     }
@@ -413,6 +437,8 @@ impl Driver for Amqp10Driver {
     async fn fetch(&self, Fetch { max, bytes }: Fetch) -> Result<Vec<(Message, Token)>> {
         let receiver = self.connected("receive")?;
         self.replace_over_limit(&receiver).await?;
+        // A `delayed-retry-type` policy has delayed requeued messages, so that later ones have overtaken them (see
+        // `rules/late_returns.rs`). On a keyed queue, going on would break the order.
         let has_late_returns = receiver.slot.with(|link| {
             link.read_arrived()?;
             Ok(link.late_returns.is_found())
@@ -489,9 +515,13 @@ impl Driver for Amqp10Driver {
         };
         slot.flush()?;
         if surplus.is_some() {
-            // Messages may still be in transit.
+            // Messages may still be in transit. Requeuing before the broker has confirmed the lower credit would miss
+            // those, and could get the requeued ones back at once.
             from_queue("receive", self.queue_name(), slot.wait_until(|link| link.confirmed)).await?;
         }
+        // With a count of 0, the source is being released, and `Driver::flush` follows. Only an unordered source that
+        // goes on requeues its surplus here. An ordered one keeps it, because later messages could overtake a requeued
+        // one.
         if count == 0 && limits.ordered {
             return keep_order(&self.subscription, slot, limits).await;
         }
@@ -563,10 +593,13 @@ fn retry_outcome(token: &Token, queue: &str, message: &Message, delay: Duration)
 
 /// Returns the outcome that moves the message to the dead-letter queue, with the cause.
 fn dead_letter_outcome(token: &Token, message: &Message) -> Modified {
-    // The kind of a message does not change, so an earlier record of it still holds.
+    // An empty annotation removes its header. That clears the attempt and the record of an earlier dead-lettering, and
+    // the new record in `message` then overrides it. The kind of a message does not change, so an earlier record of it
+    // stays.
     let outdated = DeadLetter::HEADERS.into_iter().filter(|name| *name != DeadLetter::KIND).chain([ATTEMPT]);
     let outdated = outdated.map(|name| (name, HeaderValue::from("")));
-    // The dead-letter queue continues the broker's count.
+    // The dead-letter queue continues the broker's count. `-returned` offsets it, so that the letter starts without
+    // crashes.
     let returned = i64::from(token.returned.unwrap_or(0));
     modified(true, annotations(message, outdated.chain([(UNSETTLED, (-returned).into())])))
 }
@@ -602,8 +635,11 @@ fn annotations<'a>(
     annotations.collect()
 }
 
-/// Prepares an ordered source for requeuing. It takes the messages that an earlier source has requeued, if those of
-/// this one would end up behind them.
+/// Prepares an ordered source for requeuing its messages.
+///
+/// A quorum queue delivers requeued messages first, in the order of their return. If this source has taken only some of
+/// those that an earlier one requeued, its own would end up behind the rest. So it takes the rest, too, and `flush` then
+/// requeues them all in order.
 async fn keep_order(
     Subscription { queue, checks, .. }: &Subscription,
     slot: &Slot,
@@ -614,7 +650,8 @@ async fn keep_order(
     if !is_quorum || !slot.lock().as_mut().is_some_and(Link::take_is_among_requeued) {
         return Ok(());
     }
-    // Above the limit in bytes, only their numbers are kept.
+    // The further messages are only taken to be requeued. Without `ordered`, the link drops their contents above its
+    // limit in bytes, and keeps only their delivery numbers.
     slot.with(|link| link.set_window(0, limits.with_ordered(false)))?;
     // If the queue delays requeues, taking a further message would delay that one, too.
     let delays_requeues = checks.read(Declaration::delays_requeues) == Some(true);

@@ -88,6 +88,9 @@ pub(super) fn in_alarm(operation: &'static str) -> Error {
     Error::new(ErrorKind::Refused, operation).with_message(text)
 }
 
+/// Returns true for a missing permission, as `forbidden` reports it. An alarm or a limit is `Refused`, too, but
+/// transient. Callers skip work that is forbidden, so any other lasting `Refused` that reaches them is taken for a
+/// missing permission.
 pub(super) fn is_forbidden(error: &Error) -> bool {
     error.kind() == ErrorKind::Refused && !error.is_transient()
 }

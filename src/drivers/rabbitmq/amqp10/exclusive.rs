@@ -1,4 +1,8 @@
-//! The exclusive queues of `claim` and `subscribe`. RabbitMQ deletes each with the connection that has created it.
+//! The exclusive queues of `Broker::claim` and `Broker::subscribe`. A *claim* has a name that the program has chosen, and
+//! the program binds it. A *subscriber* has a random name, and is bound here to the exchange of its topic.
+//!
+//! RabbitMQ deletes such a queue with the connection that has created it. So the functions here take the session on which
+//! the source will consume, and hand it back. A request that can lack a permission ends that session, and so the queue.
 //!
 //! They are classic queues, which cannot delay or change a message. So a retry is a copy, as over `amqp://`.
 
@@ -68,7 +72,8 @@ impl Claims {
 /// The subscriber's queue is bound so that it gets every message of the exchange, whatever its type.
 #[derive(Default)]
 pub(super) struct TopicExchange {
-    /// True if it had another program's settings. Recreating it would make that program's next declaration fail.
+    /// True once the exchange was found with other settings than a durable fanout, so that it belongs to another program.
+    /// It is then never created here, because a fanout in its place would make that program's next declaration fail.
     is_foreign: AtomicBool,
 }
 
@@ -89,14 +94,17 @@ impl TopicExchange {
             // Fails while the exchange is missing, so that asking for its type does not create it.
             binder.bind_existing(topic, "").await?;
         }
-        // A missing permission ends a session, so this has its own.
+        // Declaring a fanout creates a missing exchange, and otherwise reveals its type, which decides the binding key.
+        // The user may lack that permission, and the refusal would end the session of the new queue, so this uses another
+        // one.
         let key = match Management::new(server, "subscribe").declare_exchange(topic, "fanout").await? {
             Exchange::Own => "",
             Exchange::Foreign { kind } => {
                 self.is_foreign.store(true, Ordering::Relaxed);
                 key_for_all_messages(topic, &kind)?
             }
-            // The type is unknown, so both keys are bound. A message that matches both arrives once.
+            // The type is unknown, so both keys are bound: `""` matches all messages of a fanout or a headers exchange,
+            // and `#` those of a topic exchange. A message that matches both arrives once.
             Exchange::Forbidden(_) if binder.try_bind(topic, "").await? => "#",
             Exchange::Forbidden(error) => return Err(error),
         };

@@ -7,6 +7,9 @@
 //! The *credit* is the number of further messages that the broker may send. A *window* is the number of unsettled
 //! messages that the source wants, from which the credit follows. An *echo* is a flow frame that asks the broker for a
 //! reply.
+//!
+//! To *fetch* is to hand arrived messages to the engine. An *over-limit* letter is a dead letter that the broker could
+//! drop if it were requeued (see `is_over_limit`), so the driver replaces it with a copy before anyone can fetch it.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -50,7 +53,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The limit for messages that the broker sends before they are fetched. At most this many arrive in a round trip.
 const MAX_AHEAD: usize = 1_000;
 
-/// The credit is renewed when one in this many messages is missing. Used credit is idle until a round trip after that.
+/// The credit is renewed once more than 1/8 of the wanted messages have neither arrived nor been granted. Renewing after
+/// each message would cost a frame each, and waiting longer would leave the source idle for the round trip.
 const RENEWALS: usize = 8;
 
 /// After this time without a fetch, the surplus is requeued: the arrived messages beyond those that the source wants.
@@ -74,6 +78,7 @@ const LONGEST_TIMEOUT: u32 = u32::MAX;
 /// The settings with which a link reads its queue.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LinkOptions {
+    /// True if the queue is itself a dead-letter queue.
     pub(super) has_dead_letters: bool,
     /// The milliseconds with which the link replaces the broker's `consumer_timeout`.
     pub(super) own_timeout: Option<i64>,
@@ -136,10 +141,13 @@ pub(super) struct Link {
     /// The time of the oldest heartbeat since which the queue has sent nothing.
     asked_at: Option<Instant>,
     reads_dead_letters: bool,
+    /// Notices if a policy has delayed requeued messages, so that later ones of their key have overtaken them.
     pub(super) late_returns: LateReturns,
     /// True once the broker has taken messages back after its `consumer_timeout`.
     pub(super) has_timed_out: bool,
-    /// True if the last message that arrived was requeued before, and is not suspected of a crash.
+    /// True if the last message that arrived was requeued before, and is not suspected of a crash. A quorum queue
+    /// delivers requeued messages first, so further ones may follow. `keep_order` in `driver.rs` takes those before a
+    /// shutdown.
     is_among_requeued: bool,
     /// True if the link closes as soon as its messages are settled, so that the next single active consumer takes over.
     /// It is unrelated to the outcome `Released`, which requeues a message.
@@ -190,6 +198,8 @@ impl Link {
         })
     }
 
+    /// Returns true if the engine should fetch. That includes an over-limit letter, which a fetch replaces, and a
+    /// replaced one, whose copy needs the new credit that precedes a fetch.
     pub(super) fn has_arrivals(&self) -> bool {
         !self.arrived.is_empty() || !self.over_limit.is_empty() || self.has_replaced
     }
@@ -238,7 +248,16 @@ impl Link {
     }
 
     /// Lets the broker send messages until `count` are unsettled. If there is a surplus, returns the number of arrived
-    /// messages to keep.
+    /// messages to keep. The caller then waits for `confirmed` before it requeues the others.
+    ///
+    /// `wanted` is the room beside the fetched messages, and `coming` is what has arrived or may still arrive.
+    ///
+    /// | case | credit | result |
+    /// |---|---|---|
+    /// | arrivals have exceeded the limit in bytes, and lost their contents | 0 | `Some` |
+    /// | too much is coming, and that is worth a round trip (`falls`) | lowered | `Some` |
+    /// | too little is coming, by more than `RENEWALS` allows | raised | `None` |
+    /// | otherwise | unchanged | `None` |
     pub(super) fn set_window(&mut self, count: usize, limits: Prefetch) -> Result<Option<usize>> {
         self.arrived.set_limit(limits);
         self.has_replaced = false;
@@ -299,7 +318,8 @@ impl Link {
         let credit = u32::try_from(credit).unwrap_or(u32::MAX);
         self.confirmed = credit >= self.credit;
         self.credit = credit;
-        // The broker may skip an earlier frame in favor of this one.
+        // The broker may skip an earlier flow frame in favor of this one. So if a heartbeat is still unanswered, this
+        // frame must ask for the reply again, or the queue would count as silent.
         let wants_reply = !self.confirmed || self.asked_at.is_some();
         self.session.queue_flow(0, self.delivery_count, credit, wants_reply)
     }
@@ -392,9 +412,11 @@ impl Link {
                 });
                 let from = ReadFrom { queue: &self.queue, has_dead_letters: self.reads_dead_letters };
                 let (message, returned) = read(message, from);
-                // A message that has come through a wait queue counts as acquired at its first delivery.
+                // The broker also clears `first_acquirer` on a message that it has dead-lettered, as a wait queue does
+                // with a retry. So only a count proves that the message was requeued.
                 let is_requeued = was_acquired
                     && (returned > 0 || message.acquired_count() > 0 || message.returns() > Some(0));
+                // A message with a delivery time was delayed on purpose, so its late return is no sign of a policy.
                 if !(is_requeued && has_delivery_time) {
                     self.late_returns.note_delivery(&message, is_requeued);
                 }
@@ -402,6 +424,8 @@ impl Link {
                 (message, Some(returned))
             }
             Err(error) => {
+                // An empty stand-in is delivered, marked to be dead-lettered. `returned` is `None`, so that the driver
+                // never publishes the stand-in as a copy in place of the real message.
                 let cause = Cause::new("unreadable").with_detail(error);
                 let at = SystemTime::UNIX_EPOCH;
                 let letter = DeadLetter { cause, attempts: 1, queue: String::new(), at };

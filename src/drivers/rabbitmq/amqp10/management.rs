@@ -2,6 +2,14 @@
 //!
 //! These are requests to RabbitMQ's management node, which takes HTTP-like methods and returns HTTP status codes inside
 //! AMQP messages. Permissions are tested by attaching a link.
+//!
+//! RabbitMQ refuses in two ways. A *response* with a status such as 404 or 409 leaves the session open. A missing
+//! permission, or a link to a missing queue or exchange, ends the session. `Management` then reconnects for its next
+//! request.
+//!
+//! The *lock* of a queue lets one process at a time create or delete it (`restore/lock.rs` has the reason). It is a
+//! consumer on this session, so **it ends silently with the session**, even if the call returns `Ok`, as `exists` does
+//! for a missing queue. That is why `declare` calls `lock` again. Run tests that may be refused on a second `Management`.
 
 use std::time::Duration;
 
@@ -29,7 +37,8 @@ use crate::source::SourceOptions;
 /// The handle of the link that tests a permission. Requests have 0, and responses 1.
 const PROBE: u32 = 2;
 
-/// The handle of the link that consumes a lock.
+/// The handle of the link that consumes a lock. A source's session can use the same one for `OpenRequests`, so take no
+/// lock on a session from `Management::on`.
 const LOCK: u32 = 3;
 
 /// The result of opening a link.
@@ -54,9 +63,10 @@ pub(super) struct Management<'a> {
     server: &'a Server,
     pub(super) operation: &'static str,
     was_forbidden: bool,
-    /// `None` at first and after an error, because the broker ends a session at a missing permission.
+    /// `None` at first, and after any failure that is not a response. Each request takes the session out, and puts it
+    /// back only if it is still in step with the broker, so a cancelled request closes it, too.
     session: Option<Session>,
-    /// The lock that `session` holds, if that is open.
+    /// The name of the lock that `session` has taken. It is held only while `session` is `Some`.
     lock: Option<String>,
 }
 
@@ -101,7 +111,7 @@ impl<'a> Management<'a> {
         match self.request("GET", names::queue(queue), Value::Null).await {
             Ok(response) if response.status == "404" => Err(missing(self.operation, queue)),
             Ok(response) => Description::read(queue, response.body(self.operation)?),
-            // Any permission is enough, but the broker asks for `configure`.
+            // Any permission on the queue would do, but the broker's refusal names `configure`. A consumer needs `read`.
             Err(error) if is_forbidden(&error) => {
                 Err(forbidden(&format!("read access to queue '{queue}' refused for this user")))
             }
@@ -127,7 +137,8 @@ impl<'a> Management<'a> {
         }
     }
 
-    /// Takes the lock of a queue. It ends with the session, so with any error that is not a response.
+    /// Takes the lock of a queue, unless this session still holds it. A queue shares its lock with its dead-letter queue.
+    /// Also returns `Ok` without the lock if that is unavailable, as for a user without the permission.
     pub(super) async fn lock(&mut self, queue: &str) -> Result<()> {
         if self.session.is_some() && self.lock == Some(lock_of(queue)) {
             return Ok(());
@@ -152,7 +163,8 @@ impl<'a> Management<'a> {
         Ok(())
     }
 
-    /// Like [`declare`](Self::declare), for any durable queue. The caller takes the lock that it needs.
+    /// Declares any durable queue. Returns true if it is new or has these settings, and false if it exists and the broker
+    /// refuses them. The caller takes the lock that it needs.
     pub(super) async fn put_queue(&mut self, queue: &QueueSpec) -> Result<bool> {
         let body = map([
             ("durable", true.into()),
@@ -192,7 +204,8 @@ impl<'a> Management<'a> {
     /// Creates a durable exchange, if it is missing. This is also the only way to learn the type of an exchange.
     pub(super) async fn declare_exchange(&mut self, exchange: &str, kind: &str) -> Result<Exchange> {
         match self.put_exchange(&ExchangeSpec::new(exchange, kind)).await {
-            // The broker compares the type first.
+            // The broker names only the first difference, and compares the type first. If it names another, the type is
+            // ours.
             Ok(response) if response.status == "409" => {
                 Ok(Exchange::Foreign { kind: response.conflicting_type().unwrap_or(kind).to_owned() })
             }
@@ -222,7 +235,7 @@ impl<'a> Management<'a> {
             .with_message("unexpected response from the broker: the reply to a purge has no message count"))
     }
 
-    /// Opens a session, whose window shows an alarm.
+    /// Opens a session, and fails during a memory or disk alarm, in which the broker gives it no window for transfers.
     pub(super) async fn ping(&mut self) -> Result<()> {
         if self.take_session().await?.accepts_transfers() { Ok(()) } else { Err(in_alarm(self.operation)) }
     }
@@ -237,7 +250,8 @@ impl<'a> Management<'a> {
         self.probe(sending(PROBE, Some(address))).await
     }
 
-    /// Opens a link from a queue, and takes no message. This would delete an auto-delete queue.
+    /// Opens a link from a queue, and takes no message. Do not use it on an auto-delete queue: the link counts as a
+    /// consumer, and the broker deletes such a queue when its last consumer leaves.
     pub(super) async fn try_reading(&mut self, queue: &str) -> Result<Access> {
         self.connect().await?;
         self.probe(receiving(PROBE, names::queue(queue))).await.map_err(|error| match error.kind() {
@@ -295,7 +309,9 @@ impl<'a> Management<'a> {
         Ok(session)
     }
 
-    /// AMQP 1.0 has no exclusive consumers, so this one leaves again if it is not alone.
+    /// Tries to become the only consumer of the lock queue. AMQP 1.0 has no exclusive consumers, so this attaches, counts
+    /// the consumers, and leaves again if it is not alone. Two processes that attach together may both leave, and try
+    /// again. The first count keeps a latecomer from attaching while another process is making its second count.
     async fn consume_alone(&mut self, lock: &QueueSpec) -> Result<Attempt> {
         if !self.put_queue(lock).await? {
             return Ok(Attempt::Unavailable(Error::new(ErrorKind::AlreadyClaimed, self.operation)));
@@ -320,6 +336,7 @@ impl Locking for Management<'_> {
     async fn try_lock(&mut self, _: Via, lock: &QueueSpec) -> Result<Attempt> {
         self.connect().await?;
         self.consume_alone(lock).await.or_else(|error| match error.kind() {
+            // The lock queue is auto-delete, so its last holder has just released it. The caller tries again.
             ErrorKind::NotFound => Ok(Attempt::Taken),
             // A process has taken it over AMQP 0-9-1.
             _ if Chain(&error).to_string().contains("in exclusive use") => Ok(Attempt::Taken),
@@ -358,7 +375,7 @@ impl Counter for Management<'_> {
 /// A queue, as the broker describes it. It decides whether AMQP 1.0 can consume from the queue.
 pub(super) struct Description {
     pub(super) name: String,
-    /// Zero if the queue is slow.
+    /// The broker also reports zero for a quorum queue that does not answer in time. `Management::count` detects that.
     count: Depth,
     consumers: u32,
     pub(super) declaration: Declaration,
@@ -428,11 +445,19 @@ impl Description {
     }
 
     /// Returns the place to which the broker moves the dead letters of a source. `None` if the source publishes copies.
+    ///
+    /// The *expected* queue is the one that `dead_letter_queue` names, or else `<queue>.dlq`.
+    ///
+    /// | the queue's arguments lead to | with `native_dead_letters` | without it |
+    /// |---|---|---|
+    /// | nothing | copied | copied |
+    /// | the expected queue | moved | moved only if at least once, because the broker could otherwise drop a letter |
+    /// | another queue | moved, unless `dead_letter_queue` is set | copied |
+    /// | an exchange | moved; `dead_letter_queue` is taken to be behind it | copied |
     pub(super) fn moves_dead_letters_to(&self, options: &SourceOptions) -> Option<DeadLetterTarget<'_>> {
         let target = self.dead_letter_target()?;
         let is_expected = target == DeadLetterTarget::Queue(&options.dead_letters_of(&self.name));
         let is_moved = if options.native_dead_letters {
-            // A chosen queue can be behind an exchange, but it overrides another queue.
             is_expected
                 || options.dead_letter_queue.is_none()
                 || matches!(target, DeadLetterTarget::Exchange(_))

@@ -1,4 +1,18 @@
 //! Converts messages from and to the sections of AMQP 1.0.
+//!
+//! An AMQP 1.0 message consists of *sections*. RabbitMQ converts them from and to AMQP 0-9-1, and both drivers must show
+//! a handler the same message:
+//!
+//! | section | has |
+//! |---|---|
+//! | header | the priority, the TTL, and the broker's delivery count; not the headers of a `Message` |
+//! | message annotations | the `x-` headers of AMQP 0-9-1, the broker's notes, and the headers that a consumer has changed |
+//! | properties | the ids, the content type, the reply address and the time |
+//! | application properties | all other headers, which cannot be lists or tables there |
+//!
+//! A *copy* is a received message that windlass publishes again, as a dead letter or in a redrive. `write` must restore
+//! what `read` has converted with a loss, so `read` keeps the originals in `Sections`. In both, `own` is windlass's
+//! `amqp::Properties`, the metadata of the `Message`.
 
 use bytes::Bytes;
 use fe2o3_amqp::types::messaging::annotations::OwnedKey;
@@ -164,10 +178,12 @@ pub(super) fn read(received: Amqp<Body<Value>>, from: ReadFrom<'_>) -> (Message,
     message = take_properties(message, &mut own, &mut properties);
     let acquired =
         headers.get("x-acquired-count").and_then(HeaderValue::as_i64).and_then(|count| count.try_into().ok());
-    // A classic queue has no counts. But the broker also clears `first_acquirer` for each message with deaths.
+    // `returns` is the number of earlier deliveries. A quorum queue reports it in `x-acquired-count`. A classic one only
+    // clears `first_acquirer`, which is taken for one return. But the broker also clears that on each message that it has
+    // dead-lettered (one with `deaths`), so there it counts only together with a delivery count.
     let is_marked = deaths.is_empty() || header.delivery_count > 0;
     let returns: u32 = if header.first_acquirer { 0 } else { acquired.unwrap_or(u32::from(is_marked)) };
-    // A retry stays in its queue, so the broker counts it, too.
+    // A retry stays in its queue, so the broker has counted each earlier attempt as a return, too. Subtract those.
     message = message.with_returns(returns.saturating_sub(attempt.saturating_sub(1)));
     message = message.with_attempt(attempt).with_unsettled_deliveries(unsettled);
     // A value that the client cannot encode is still copied in the form that handlers see.
@@ -175,7 +191,8 @@ pub(super) fn read(received: Amqp<Body<Value>>, from: ReadFrom<'_>) -> (Message,
     (add_history(message, headers, own, &deaths, from), header.delivery_count)
 }
 
-/// Leaves those properties that a copy could not restore.
+/// Moves the properties into the message and its metadata. Leaves those in `properties` that lose their type or their
+/// precision on the way, or that have no place there, so that a copy gets the originals.
 fn take_properties(mut message: Message, own: &mut amqp::Properties, properties: &mut Properties) -> Message {
     if let Some(id) = take_id(&mut properties.correlation_id) {
         message = message.with_correlation_id(id);
@@ -198,7 +215,7 @@ fn take_properties(mut message: Message, own: &mut amqp::Properties, properties:
     message
 }
 
-/// Returns an id as text. Leaves it if it has another type.
+/// Returns an id as text. Takes a text id out of `id`, and leaves one of another type there, for a copy.
 fn take_id(id: &mut Option<MessageId>) -> Option<String> {
     id.take_if(|id| matches!(id, MessageId::String(_))).or_else(|| id.clone()).map(read_id)
 }
@@ -228,7 +245,8 @@ fn fits_a_header(value: &SimpleValue) -> bool {
     }
 }
 
-/// Returns false for the annotations of the broker, and for those of a consumer.
+/// Returns true for an annotation that the producer has set, and that a copy must therefore keep. Those of the broker and
+/// of a consumer describe one delivery, and would be wrong on the copy.
 fn is_from_producer(annotation: &str) -> bool {
     let names = [DEATHS, "x-exchange", "x-routing-key", "x-cc", "x-opt-delivery-time"];
     let prefixes = [ANNOTATION, "x-basic-", "x-opt-rabbitmq-", "x-stream-offset"];

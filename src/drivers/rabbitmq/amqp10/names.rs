@@ -1,4 +1,4 @@
-//! The addresses of queues, exchanges and bindings.
+//! The addresses by which RabbitMQ names queues, exchanges and bindings over AMQP 1.0. The broker defines their form.
 
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 
@@ -21,7 +21,7 @@ pub(super) fn binding(queue: &str, exchange: &str, pattern: &str) -> String {
     format!("/bindings/src={};dstq={};key={};args=", encode(exchange), encode(queue), encode(pattern))
 }
 
-/// Refuses a routing key or a pattern that clients of AMQP 0-9-1 could not read.
+/// Refuses a routing key or a pattern that clients of AMQP 0-9-1 could not read, because its length there is one byte.
 pub(super) fn check_key(operation: &'static str, key: &str) -> Result<()> {
     if key.len() <= 255 {
         return Ok(());

@@ -2,6 +2,17 @@
 //!
 //! The [`Publisher`] finds the [`Destination`] of a message, and waits for room in its window. Its [`Sender`] passes
 //! the message to the connection's task, [`Transfers`], which writes the frames and returns each outcome to its caller.
+//!
+//! Three limits can hold a message back:
+//!
+//! | limit | set by | counts |
+//! |---|---|---|
+//! | the destination's `Window` | windlass | *places*, which a message keeps until its outcome; a large one takes several |
+//! | the link's credit | the broker | messages |
+//! | the session's window | the broker | frames; it is 0 during a memory or disk *alarm* |
+//!
+//! A caller can stop waiting at any time. Its message is then skipped if no frame of it was sent, and otherwise
+//! completed.
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
@@ -114,7 +125,8 @@ impl Publisher {
             .map_err(|error| error.with_context("queue", queue))
     }
 
-    /// Publishes to an address that serves the queue or the topic `name`, on the connection for that.
+    /// Publishes to `address`, such as a wait queue, on the connection of the queue or the topic `name`. `name` has no
+    /// effect on the routing. It only keeps short-lived addresses from opening a connection each.
     pub(super) async fn publish_for(
         &self,
         name: &str,
@@ -210,7 +222,8 @@ fn confirm(outcome: DeliveryState, exchange: &str) -> Result<()> {
     let is_full = info == Some(&Value::Symbol("maxlen".into()));
     let text = format!("{}{}", if is_full { "a queue is full: " } else { "" }, explain(reason.as_ref()));
     Err(match ended(reason.as_ref()).kind() {
-        // The exchange before a queue ends with that queue.
+        // `publish_for` can reach a queue through an exchange of its delay path. That is deleted with the queue, so the
+        // caller gets the error of a missing queue.
         ErrorKind::NotFound if exchange.is_empty() => fail(ErrorKind::Unroutable),
         _ if exchange.is_empty() && is_full => fail(ErrorKind::Refused).with_message(format!(
             "{text}; if it looks empty, it holds the letters that its full dead-letter queue has refused"
@@ -301,7 +314,8 @@ impl Sender {
             "send a smaller message, or raise the broker's `max_message_size`",
         )?;
         let ended = || Error::new(ErrorKind::Disconnected, "publish");
-        // A message that waits here is certainly not stored when its time is over.
+        // During an alarm, a message waits here, and not in the task. If its timeout passes, it is then known to be
+        // unsent, and the caller can publish it again without a duplicate.
         if self.is_blocked() {
             let _turn = self.turn.lock().await;
             self.is_blocked.clone().wait_for(|is_blocked| !is_blocked).await.map_err(|_| ended())?;
@@ -391,8 +405,11 @@ impl Transfers {
         Poll::Pending
     }
 
-    /// Returns true if a caller has given up on a silent host, and there is another one. Before that, a message on a new
-    /// connection could overtake an earlier one without an error.
+    /// Returns true if the connection should move to another host, because this node may be cut off from its cluster, and
+    /// then confirms nothing. An alarm explains the silence, and blocks the other hosts, too.
+    ///
+    /// The caller of the oldest unconfirmed message must have given up. Before that, a message on a new connection could
+    /// overtake that one without anybody seeing an error.
     fn should_leave(&mut self, context: &mut Context<'_>) -> bool {
         self.server.options.hosts.len() > 1
             && !self.session.is_blocked()

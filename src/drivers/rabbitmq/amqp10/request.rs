@@ -1,4 +1,11 @@
 //! Sends requests to the management node, and reads its responses.
+//!
+//! The *management node* is an address at which RabbitMQ takes HTTP-like requests as AMQP messages. The property
+//! `subject` has the method of a request, and the status of a response. It needs a pair of links with the same name, one
+//! for each direction. `wire.rs` defines links and handles.
+//!
+//! All requests have the id 0, and responses are matched by their order alone. A request and a response must each fit
+//! into one frame, because neither is split or joined here.
 
 use std::collections::VecDeque;
 
@@ -66,7 +73,8 @@ pub(super) struct OpenRequests {
 }
 
 impl OpenRequests {
-    /// Follows the handles of `Management`, which takes over the session when the source closes.
+    /// The handle for requests; responses have the next one. These links stay attached when the source closes, and
+    /// `Management` then uses the handles 0 and 1 of the same session. `handle_max` in `wire.rs` must allow both.
     const HANDLE: u32 = 3;
 
     /// Queues a request. An error means that the session is broken.
@@ -124,7 +132,8 @@ impl Response {
         })
     }
 
-    /// Returns true if the request was about the exclusive queue of another connection.
+    /// Returns true if the request was about the exclusive queue of another connection. Only the broker's text shows
+    /// that. It is unrelated to the lock under which windlass creates queues.
     pub(super) fn is_locked(&self) -> bool {
         matches!(&self.body, Value::String(text) if text.starts_with("cannot obtain exclusive access"))
     }

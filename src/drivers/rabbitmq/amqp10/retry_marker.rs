@@ -1,7 +1,11 @@
 //! Reads, replaces and deletes the [retry marker](crate::drivers::rabbitmq::rules::retry_marker) of a queue.
 //!
-//! The marker is a small classic queue with one message, which records the retries that wait inside a process, for the next
-//! process. It has several messages after a crash or concurrent writes, and the next edit merges them.
+//! An ordered consumer keeps a failed message unsettled, and retries it inside the process. The marker is a small classic
+//! queue with one message, which records the attempts and due times of such retries for the next process. It has several
+//! messages after a crash or concurrent writes, and the next edit merges them.
+//!
+//! The retried messages stay in their own queue, and no settlement depends on the marker. So a lost record never costs a
+//! message: the next process only retries it at once, and counts its attempts from the start.
 //!
 //! AMQP cannot peek, so each call takes the messages on its own connection. Those that it does not ack return to the
 //! queue when its link ends, also after an error or a cancellation.
@@ -54,7 +58,10 @@ pub(super) async fn edit(
     tokens.iter().try_for_each(|token| link.ack(token))?;
     // `ack` only buffers. Closing sends the acks, and waits until the broker has processed them.
     let session = link.close().await?;
-    // If the queue was empty, another process holds its message, and needs the queue to publish the successor.
+    // If this call took no message, another process may hold it, and needs the queue to publish the successor.
+    //
+    // Unlike AMQP 0-9-1, the management node has no `if-empty`. So this also deletes a record that another process has
+    // published since `take`. That process writes a retry again only when its message fails again.
     if edited.is_none() && !tokens.is_empty() {
         Management::on(server, STORE, session)?.delete(marker).await?;
     }

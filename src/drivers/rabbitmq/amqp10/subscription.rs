@@ -4,6 +4,10 @@
 //!
 //! A *claim* is the exclusive queue of `Broker::claim`, which each new connection creates again. The *restorer*
 //! (`restore.rs`) then repeats its bindings, and declares a shared queue again that the broker has lost.
+//!
+//! A *link* is AMQP 1.0's consumer (`link.rs`). Retries and delayed messages can wait in separate *wait queues*, which
+//! deliver to their queue through one binding (`delay.rs`). Deleting the queue deletes that binding, so a source
+//! *rebinds* its queue on each connection. Otherwise, due messages would never reach a queue that was created again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -67,9 +71,9 @@ pub(super) struct Subscription {
     pub(super) exchange: TopicExchange,
     pub(super) restorer: Arc<Restorer>,
     pub(super) delay_paths: Arc<DelayPathBuilder>,
-    /// A source can outlive its backend.
+    /// Keeps the restorer running, because a source can outlive its backend.
     pub(super) _restorer_task: Arc<AbortOnDropHandle<()>>,
-    /// Set while a consumer is open.
+    /// Tells the restorer that a source needs the queue. Set only for `Usage::Consume`, until the source closes.
     pub(super) registration: Mutex<Option<Registration>>,
     /// The tasks that close links in the background.
     pub(super) closing: TaskTracker,
@@ -83,6 +87,7 @@ impl Subscription {
         let limits = *self.limits.lock();
         let timeout = self.checks.read(|found| own_timeout(Some(found), limits));
         let link_options = LinkOptions {
+            // True if this is a dead-letter queue: only such a queue is its own dead-letter queue.
             has_dead_letters: options.dead_letters_of(queue) == *queue,
             own_timeout: timeout.unwrap_or_else(|| own_timeout(None, limits)),
         };
@@ -130,6 +135,8 @@ impl Subscription {
 
     /// Opens the link of a consumer. Restores its queue if that is missing after a lost connection.
     async fn restore_and_consume(&self) -> Result<(Link, Address, Option<Description>)> {
+        // Read before the attempt, during which the restorer may finish. A queue that is missing without a lost
+        // connection was deleted on purpose, and is not created again.
         let may_be_lost = self.restorer.is_restoring(&self.queue);
         match self.consume().await {
             // A missing virtual host is `NotFound`, too.
@@ -150,13 +157,15 @@ impl Subscription {
         let connect = node.connect().map_err(|error| self.fail_connect(error));
         let ((link, host), ()) = try_join(self.attach(), connect).await?;
         self.restorer.note_found(queue);
-        // Asks after attaching, because the link ends if the queue is deleted and created again.
+        // Describes the queue only after attaching. If it is replaced from now on, the link ends, so the description
+        // cannot be that of an earlier queue of this name.
         let description = node.try_describe(queue).await?;
         description.iter().try_for_each(|found| found.check_type(options))?;
         Ok((link, host, description))
     }
 
-    /// Notes a failed connect. A failed attach does not count, because a queue that is being deleted can cause one.
+    /// Tells the restorer of an outage, in which the broker may have lost the queue. Do not call it for a failed attach:
+    /// a queue that is being deleted can cause one, and the restorer would bring that queue back.
     fn fail_connect(&self, error: Error) -> Error {
         self.restorer.note_failed_connect(&self.queue);
         self.name_queue(error)
@@ -206,7 +215,8 @@ impl Receiver {
             tokio::spawn(run_in_background(Arc::clone(&slot), Arc::clone(&subscription), host, heartbeat));
         let description = description.map(OnceLock::from).unwrap_or_default();
         let receiver = Self { slot, description, _task: AbortOnDropHandle::new(task) };
-        // Other processes can delay a message for it as soon as `claim` has returned.
+        // Other processes can delay a message for a claim as soon as `claim` has returned, and only this connection can
+        // bind the queue. So this does not wait for the background task, as a shared queue does.
         if *purpose == Usage::Own(Exclusive::Claim) {
             Box::pin(rebind(&receiver.slot, &subscription)).await;
         }
@@ -214,7 +224,7 @@ impl Receiver {
             && restorer.is_restoring(queue)
             && let Err(error) = restorer.catch_up_on_queue(queue).await
         {
-            // Other messages must not wait for it. The task of the restorer goes on.
+            // The queue itself works, so its messages must not wait for a binding. The restorer's task keeps trying.
             tracing::debug!(target: LOG, queue, error = %Escaped(Chain(&error)), "cannot restore a binding yet");
         }
         Ok(receiver)
@@ -228,7 +238,7 @@ async fn run_in_background(
     host: Address,
     heartbeat: Duration,
 ) {
-    // An exclusive queue is on the node of its connection.
+    // An exclusive queue is on the node of its connection, and would be deleted by a move to another host.
     let can_move = !matches!(subscription.purpose, Usage::Own(_));
     let rebind_shared_queue = async {
         let Subscription { purpose, queue, options, .. } = &*subscription;
@@ -236,6 +246,7 @@ async fn run_in_background(
         while is_shared && !Box::pin(rebind(&slot, &subscription)).await {
             SystemClock.sleep(REBIND_PAUSE).await;
         }
+        // Must not return, because that would end the `select!`, and with it the acks and the heartbeats.
         std::future::pending().await
     };
     tokio::select! {

@@ -1,8 +1,17 @@
-//! Publishes through the wait queues over AMQP 1.0, and finds them. A quorum queue delays its own retries, so only the
-//! retries of exclusive queues and copies that must keep their routing key take a [`DelayPath`].
+//! Publishes through the wait queues over AMQP 1.0, and finds them.
 //!
-//! [`delay`](crate::drivers::rabbitmq::delay) defines the queues and decides what to declare. This file gives it the
-//! I/O.
+//! A *wait queue* has no consumers, and holds messages until its TTL dead-letters them onwards. A [`DelayPath`] is the
+//! chain of wait queues for one delay. It begins at an exchange, the *entrance* (`<queue>.wait.v2.in`), and ends at an
+//! exchange that is bound only to the *target* queue. A quorum queue delays its own retries, so only two kinds of
+//! messages take a path here:
+//!
+//! - The retries of an exclusive queue, which is a classic one, and cannot delay a message.
+//! - Redriven, moved or imported messages that must keep their routing key. The default exchange would replace it with
+//!   the name of the queue, so they take a path without wait queues, which is only that last exchange.
+//!
+//! [`delay`](crate::drivers::rabbitmq::delay) defines the names and the arguments. Its `DelayPathBuilder` decides what
+//! to declare, and when to take the *lock* that lets one process at a time create or delete these queues
+//! (`restore/lock.rs`). This file gives it the I/O.
 
 use std::sync::Arc;
 
@@ -29,12 +38,17 @@ use crate::message::Message;
 pub(super) struct TargetQueue<'a> {
     pub(super) server: &'a Server,
     pub(super) queue: &'a str,
-    /// The link of its source, if the queue is exclusive to that connection.
+    /// The link of the source that owns the queue, if that is an exclusive queue of this `Broker`. RabbitMQ lets only the
+    /// owning connection bind such a queue.
     pub(super) owner: Option<Arc<Slot>>,
 }
 
 impl<'a> TargetQueue<'a> {
-    /// Publishes on the connection for the queue or the topic `name`. Wait queues share it, because they come and go.
+    /// Declares what is missing of `path`, publishes the message into it, and waits for the broker's confirmation.
+    ///
+    /// `path` leads to `self.queue`. `name` only chooses the publishing connection, of which there is one for each name,
+    /// so that wait queues do not open one each. The two are equal except for a subscriber: its queue gets a new random
+    /// name with each connection, and `name` is its topic.
     pub(super) async fn send(
         self,
         delay_paths: &DelayPathBuilder,
@@ -49,6 +63,7 @@ impl<'a> TargetQueue<'a> {
             Some(exchange) => names::route(&exchange, path.key(message)),
             None => names::queue(&path.first_hop()),
         };
+        // Only a source fails on an outage: the broker may have requeued the original, which a late copy would duplicate.
         let sender = match on_outage {
             OnOutage::Wait => Sender::Publisher(self.server.options.publish_timeout),
             OnOutage::Fail => Sender::Source,
@@ -66,7 +81,12 @@ impl<'a> TargetQueue<'a> {
     }
 }
 
-/// Creates the wait queues that their messages have not managed to create. Never returns.
+/// Keeps trying to create the *unfinished* wait queues: those whose declaration has ended in a timeout or a lost
+/// connection. Never returns.
+///
+/// No message depends on this. A message is published only after its whole path exists, so that of the failed attempt
+/// still waits, unsettled, in its source. But a quorum queue that has failed to start leaves a worker behind in the
+/// broker, which breaks dead-lettering on its node unless the queue appears within five minutes (see `delay/builder.rs`).
 pub(super) async fn finish(delay_paths: Arc<DelayPathBuilder>, server: Arc<Server>, claims: Arc<Claims>) {
     loop {
         for unfinished in delay_paths.next_unfinished().await {
@@ -80,7 +100,13 @@ pub(super) async fn finish(delay_paths: Arc<DelayPathBuilder>, server: Arc<Serve
     }
 }
 
-/// Finds the wait queues of a queue by their arguments, because another program can have a queue of such a name.
+/// Finds the wait queues of a queue. AMQP cannot list queues, so this asks for each possible name. It skips a group of
+/// names whose entrance is missing, because the entrance is created before its wait queues, and deleted after them.
+///
+/// Callers delete what this finds, and another program can have a queue of such a name. So a queue counts only if it
+/// dead-letters to an exchange with its own name, as `DelayPath::lasting_queue` declares it.
+///
+/// `node` must not hold the lock, because `has_exchange` can release it.
 pub(super) async fn find(node: &mut Management<'_>, queue: &str) -> Result<FoundWaitQueues> {
     let mut found = FoundWaitQueues::new(queue);
     for possible in possible_wait_queues(queue) {
@@ -102,18 +128,26 @@ pub(super) async fn find(node: &mut Management<'_>, queue: &str) -> Result<Found
     Ok(found)
 }
 
-/// A missing exchange ends the session.
+/// Returns true if the exchange exists, even if the user may not write to it.
+///
+/// The test is to attach a link, and RabbitMQ refuses that by ending the whole session. `node` reconnects for its next
+/// request, but a lock that it held is lost without an error. So unless the exchange exists and is writable, declare
+/// nothing afterwards that needs the lock.
 async fn has_exchange(node: &mut Management<'_>, exchange: &str) -> Result<bool> {
     Ok(!matches!(node.try_writing(names::exchange(exchange)).await?, Access::Missing))
 }
 
+/// The I/O of the `DelayPathBuilder`. The lock and the declarations share the session of `node`, so that the broker
+/// releases the lock only after it has finished the last declaration.
 pub(super) struct DelayPathCommands<'a> {
     node: Management<'a>,
     target: TargetQueue<'a>,
 }
 
 impl DelayPathCommands<'_> {
+    /// Declares an object. Fails if it exists with other settings, with which it could delay or route messages wrongly.
     async fn declare_one(&mut self, object: &Object) -> Result<()> {
+        // True if the queue has the settings that windlass has asked for, whether it is new or existed already.
         let has_own_settings = match object {
             Object::Exchange(exchange) => {
                 return self.node.put_exchange(exchange).await?.body(self.node.operation).map(drop);
@@ -121,6 +155,7 @@ impl DelayPathCommands<'_> {
             Object::Queue(queue) => self.node.put_queue(queue).await?,
             Object::Binding(binding) => {
                 let queue = binding.destination.name();
+                // Only the target can be exclusive. Any connection can bind a wait queue.
                 let claim = self.target.owner.clone().filter(|_| queue == self.target.queue);
                 return Binder { node: &mut self.node, queue, claim }.declare(binding).await;
             }
@@ -152,12 +187,18 @@ impl Locking for DelayPathCommands<'_> {
 
 /// The [`Binder`] finds the connection of an exclusive queue, so no command needs its [`Via`].
 impl Commands for DelayPathCommands<'_> {
-    /// A source has caught up before its first message, and a publisher does not wait.
+    /// Does not wait for the restorer, which declares queues again after a lost connection (`restore.rs`).
+    ///
+    /// A source takes a path only for its exclusive queue, which `Receiver::open` has created before the first delivery.
+    /// No publish of this driver waits for the restorer. If its queue is still missing, `look_up` finds that before
+    /// anything is created, and the caller gets `Unroutable`.
     async fn catch_up(&mut self) -> Result<()> {
         Ok(())
     }
 
     async fn look_up(&mut self) -> Result<()> {
+        // The builder asks whether the queue exists, and whether this process can bind it. Both hold for an exclusive
+        // queue of ours, which its source has created, and which the `Binder` binds on the connection of that source.
         if self.target.owner.is_some() {
             return Ok(());
         }

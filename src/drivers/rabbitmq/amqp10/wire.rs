@@ -53,7 +53,8 @@ pub(super) struct Session {
     next_outgoing_id: u32,
     /// The number of the first transfer frame that the broker does not accept yet.
     outgoing_end: u32,
-    /// True during an alarm. Otherwise, the broker opens its window again before it is used up.
+    /// True while the broker announces a window of 0, which is how it signals a memory or disk alarm. At any other time,
+    /// it opens its window again before that is used up.
     is_blocked: bool,
     frame_size: usize,
     /// The longest time that the owner may let pass without sending a frame.
@@ -123,7 +124,7 @@ impl Session {
     }
 
     async fn read_open(&mut self, options: &Options) -> Result<()> {
-        // The broker hangs up if it refuses the virtual host.
+        // The broker hangs up without a reason if it refuses the virtual host, or is at a connection limit.
         let Ok(FrameBody::Open(open)) = self.next().await else {
             let name = options.virtual_host.escape_debug();
             let text = format!(
