@@ -1,8 +1,8 @@
 //! Lets urgent messages overtake the prefetched ones, on a broker that cannot take those back in order. Does no I/O.
 //!
 //! If quick messages are followed by slow ones, a source has prefetched far too many: it has an *excess*. A RabbitMQ
-//! quorum queue delivers requeued messages before any priority, so requeuing them helps no urgent message. Nor can the
-//! source know that one will come, because every quorum queue sorts.
+//! quorum queue delivers requeued messages before any priority, so requeuing them helps no urgent message. Every quorum
+//! queue sorts by priority, without a setting, so the source must expect an urgent message on any of them.
 //!
 //! So the source keeps the excess in its buffer, until that is used up or the [sweep](super::sweep) requeues it.
 //! Meanwhile, it *probes* the queue: it takes one further message, which is the most urgent one, and sorts the buffer.
@@ -21,7 +21,8 @@ pub(super) const MIN_EXCESS: usize = 32;
 /// The number of messages that start between two probes. It bounds the wait of an urgent message, and the excess still shrinks.
 const PROBE_INTERVAL: usize = 8;
 
-/// The time without a fetch after which a source checks whether it has become slow.
+/// The time without a fetch after which a source checks whether it has an excess. While messages start, it also checks
+/// after each [`PROBE_INTERVAL`] of them.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 
 /// The largest number of messages to buffer from a queue whose publishers use priorities.
@@ -42,6 +43,8 @@ pub struct SortedQueue {
 }
 
 /// The state of the prefetched messages that a source cannot start soon.
+///
+/// Each `State::plan` sets `Held` or `None`. Only the sweep sets `Overdue`, and only from `None`.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Excess {
     /// There are none.
@@ -49,11 +52,15 @@ pub(super) enum Excess {
     None,
     /// They wait in the buffer, and the source only probes.
     Held,
-    /// They have waited in the driver for so long that the next plan lets it requeue them.
+    /// They were never fetched into the buffer, and have waited in the driver for so long that the next plan lets it
+    /// requeue them.
     Overdue,
 }
 
 /// The priorities that a source has seen, and the schedule of its probes.
+///
+/// Each fetch calls `begin_fetch`, which uses and clears what the last one has found. `note_fetched` follows for each of its
+/// messages, and `note_urgent_message` if sorting the buffer has moved one forward.
 #[derive(Default)]
 pub(super) struct PriorityProbe {
     /// `None` while no message may overtake another.
@@ -76,7 +83,7 @@ impl PriorityProbe {
         self.started += 1;
     }
 
-    /// Returns true once for each [`PROBE_INTERVAL`].
+    /// Returns true once for each [`PROBE_INTERVAL`] of started messages. The caller then checks for an excess.
     #[inline]
     pub(super) fn take_check(&mut self) -> bool {
         let is_due = self.scale.is_some() && self.started >= self.checked + PROBE_INTERVAL;
@@ -86,6 +93,7 @@ impl PriorityProbe {
         is_due
     }
 
+    /// Returns true if enough messages have started since the last fetch. Unlike `take_check`, it stays true until the next one.
     pub(super) fn is_probe_due(&self) -> bool {
         self.started >= PROBE_INTERVAL
     }
@@ -105,7 +113,8 @@ impl PriorityProbe {
             let level = scale.level_of(Some(message.priority_in_queue()).filter(|priority| *priority > 0));
             self.has_priorities = *self.first_level.get_or_insert(level) != level;
         }
-        // Requeued messages hide the urgent ones behind them. A retry is a new message to the queue.
+        // The queue delivers requeued messages first, so urgent ones may wait behind this one, and the next probe must take
+        // more. A retry also counts as redelivered, but the queue has sorted it like a new message.
         self.has_found_urgent |=
             self.excess == Excess::Held && message.attempt() == 1 && message.redelivered();
     }

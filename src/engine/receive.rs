@@ -22,6 +22,9 @@ use crate::source::{Delivery, DropGuard, Issuer, Nack, Prefetch, Receipt};
 
 impl<D: Driver> Shared<D> {
     /// Waits until `deliver` takes something from the buffer. The caller has room for `wanted` messages.
+    ///
+    /// `deliver` runs under the engine's lock, and must return each delivery that it takes. Dropping one there can run its
+    /// [guard](Self::guard), which needs that lock.
     pub(super) async fn receive<R>(
         self: &Arc<Self>,
         wanted: usize,
@@ -58,6 +61,7 @@ impl<D: Driver> Shared<D> {
             if let Some(taken) = taken? {
                 return Ok(taken);
             }
+            // `begin_waiting` has counted this call, so nothing may return or await before this line.
             let _waiting = Waiting { source: self, wanted };
             // Reports only failures that happen during this call.
             self.with(|state| match state.recovery.fault(Call::Fetch) {
@@ -102,6 +106,7 @@ impl<D: Driver> Shared<D> {
 
     fn deliveries(self: &Arc<Self>, state: &mut Locked<'_, D>) -> impl Iterator<Item = Delivery> {
         let owns = self.ownership();
+        // Also tells the driver that work on the message begins. A partitioned broker refuses that while the partition moves.
         let may_start = move |claim: &Claim<_>| owns(claim) && self.driver.set_in_use(&claim.token, true);
         let has_gap = self.gap();
         let Prefetch { ordered, reader, .. } = state.budget.limits;
@@ -124,7 +129,10 @@ impl<D: Driver> Shared<D> {
     }
 
     /// Returns a test for whether the next message of an ordered source has lost its lease. Later ones may still have
-    /// theirs, and must not overtake it. Several receivers have no order, and each would end the release of the other.
+    /// theirs, and must not overtake it, so `begin_waiting` releases the buffer.
+    ///
+    /// The test is off once two calls of `receive` have overlapped. They have no order to keep, and each call would open the
+    /// source again while the other one releases it.
     fn gap(&self) -> impl Fn(&Locked<'_, D>) -> bool {
         let (owns, has_leases) = (self.ownership(), self.capabilities.lease.is_some());
         move |state| {
@@ -152,7 +160,8 @@ impl<D: Driver> Shared<D> {
             // Concurrent receivers get their messages in any order, so fetches may overtake each other, too.
             state.parallel_fetches.allow(self.driver.facts().concurrent_fetches);
         }
-        // A consumer that keeps an order has one receiver, so all its free workers wait for this call.
+        // The rate of receives leaves out the time in which the program only waits for the broker. That holds if it has no
+        // message in flight, or if it keeps an order: it then has one receiver, so all its free workers wait for this call.
         if state.buffer.in_flight() == 0 || state.budget.limits.ordered {
             state.rate.begin_wait(self.clock.now());
         }
@@ -192,7 +201,8 @@ impl<D: Driver> Shared<D> {
     /// Treats the delivery as dropped that a stream's loop still holds when it closes its source, as before `return
     /// Err(..)`.
     ///
-    /// If it holds several, nothing shows which of them has failed. Nor can the engine tell one from a retry that waits.
+    /// If it holds several, nothing shows which of them has failed. Nor does this apply to a stream that retries in place,
+    /// as one of a keyed queue does, because its only message in flight may be a retry that waits.
     pub(super) fn settle_last_delivery(self: &Arc<Self>) {
         let watched = self.watched.borrow().clone();
         if watched.prefetch.reader.is_stream

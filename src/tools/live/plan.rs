@@ -497,6 +497,15 @@ impl Baseline {
 }
 
 /// The counts of a whole queue and its wait queues, for the plans that affect all of its messages.
+///
+/// | total | counts | use it for |
+/// |---|---|---|
+/// | `known` | all that the broker reports; an unknown number counts as 0 | a limit or a plain number |
+/// | `all` | the same messages, with their accuracy | the total that the user confirms |
+/// | `current` | `known`, without messages in flight that only an old report has | noticing new messages before a deletion |
+/// | `purgeable` | those that a purge deletes, so none in flight | the total of a purge |
+///
+/// If `survey.stats.delayed` is `Some` after a report, it includes the wait queues, because `Survey::with_report` adds them.
 struct QueueContent {
     survey: Survey,
     wait_queues: Vec<WaitQueue>,
@@ -506,7 +515,8 @@ struct QueueContent {
     delayed_in_place: u64,
     /// True if RabbitMQ's management API has reported on the queue.
     has_report: bool,
-    /// True if a number that the broker does not report is unknown, and not a part of another one.
+    /// True if the broker's counts lag, or lack messages. A number that it does not report is then unknown. On other brokers,
+    /// such a number is a part of another one.
     has_partial_stats: bool,
     /// True if the broker keeps delayed messages in wait queues.
     has_wait_queues: bool,
@@ -521,7 +531,8 @@ impl QueueContent {
         let has_wait_queues = facts.retries == RetryPlace::WaitQueues;
         if let Some(report) = &report {
             survey = survey.with_report(report);
-            // The report can be older than the deliveries, and "about 0" invites a quick confirmation.
+            // The report can be older than the deliveries, and "about 0" invites a quick confirmation. So while the queue
+            // may have a consumer, 0 messages in flight count as an unknown number.
             survey.stats.in_flight.take_if(|count| *count == 0 && survey.presence != Presence::Absent);
         }
         Ok(Self {
