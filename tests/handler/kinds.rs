@@ -182,7 +182,7 @@ async fn a_batch_of_a_typed_queue_has_no_other_kind() {
 #[tokio::test]
 async fn a_stream_of_a_typed_queue_has_no_other_kind_also_behind_other_codecs() {
     let shop = mixed_kinds().await;
-    let codec = Optional::new(Decompress::new(Lz4::new(ContentType::new("application/json", CANCELLED))));
+    let codec = Optional::new(Decompress::new(Lz4::new(CANCELLED)));
     let mut orders = shop.queue.source().payloads_with_codec(codec);
     for expected in [2, 3] {
         let (order, delivery) = orders.try_next().await.unwrap().unwrap();
@@ -191,4 +191,11 @@ async fn a_stream_of_a_typed_queue_has_no_other_kind_also_behind_other_codecs() 
     }
     shop.after(1).await;
     assert_eq!(shop.queue.stats().delayed, Some(1));
+}
+
+#[tokio::test]
+async fn a_required_content_type_does_not_hide_the_kind_of_a_typed_queue() {
+    let shop = mixed_kinds().await;
+    let mut orders = shop.queue.source().payloads_with_codec(ContentType::new("application/json", CANCELLED));
+    assert_eq!(orders.try_next().await.unwrap().unwrap().0, 2);
 }
