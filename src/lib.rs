@@ -137,7 +137,6 @@ pub mod schedule;
 
 pub mod consumer;
 
-#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
 pub mod transaction;
 
 pub mod engine;
@@ -196,9 +195,11 @@ pub use tools::json_lines;
 #[cfg(feature = "metrics")]
 pub use tools::metrics;
 pub use tools::{dead_letters, live, overview};
+#[doc(inline)]
+pub use transaction::inbox;
 #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
 #[doc(inline)]
-pub use transaction::{inbox, outbox};
+pub use transaction::outbox;
 
 // Only for the CLI, which is a separate crate.
 #[doc(hidden)]

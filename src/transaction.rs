@@ -29,10 +29,20 @@
 //! With any other client, such as diesel, pass the values of a [`Row`] to the statement
 //! [`Outbox::POSTGRES`](crate::outbox::Outbox::POSTGRES) or [`Outbox::SQLITE`](crate::outbox::Outbox::SQLITE).
 
+// Without these features, only the inbox is left.
+#![cfg_attr(
+    not(any(feature = "json", feature = "postgres", feature = "sqlite")),
+    allow(rustdoc::broken_intra_doc_links)
+)]
+
 #[doc(hidden)] // shown as `windlass::inbox`
 pub mod inbox;
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
 #[doc(hidden)] // shown as `windlass::outbox`
 pub mod outbox;
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+mod publish;
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
 mod row;
 #[cfg(feature = "sqlite")]
 mod rusqlite;
@@ -41,32 +51,7 @@ mod sqlx;
 #[cfg(feature = "postgres")]
 mod tokio_postgres;
 
-use std::time::Duration;
-
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
+pub use publish::PublishExt;
+#[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
 pub use row::Row;
-
-#[cfg(any(feature = "postgres", feature = "sqlx"))]
-const POSTGRES: &str = "SELECT windlass.publish($1, $2, $3, $4, $5)";
-
-#[cfg(any(feature = "sqlite", feature = "sqlx"))]
-const SQLITE: &str =
-    "INSERT INTO windlass_publish (queue, body, id, properties, delay_seconds) VALUES (?1, ?2, ?3, ?4, ?5)";
-
-/// Adds `publish` to the transactions of database clients. The [module](self) has an example.
-pub trait PublishExt: Sized {
-    /// The result with the client's own error, or a future of it. It is an error if the queue does not exist.
-    type Output;
-
-    /// Stores a message, which consumers see once the transaction commits.
-    fn publish(self, row: Row) -> Self::Output {
-        self.publish_after(row, Duration::ZERO)
-    }
-
-    /// Stores a message that is delivered after a delay, at most 30 years. The delay counts from this call.
-    fn publish_after(self, row: Row, delay: Duration) -> Self::Output;
-}
-
-#[cfg(any(feature = "postgres", feature = "sqlite", feature = "sqlx"))]
-fn seconds(delay: Duration) -> f64 {
-    delay.min(crate::clock::LONGEST_WAIT).as_secs_f64()
-}

@@ -17,9 +17,9 @@ mod tools;
 
 pub use self::count::Count;
 pub use self::facts::{BrokerFacts, CheckText, FindCaveats};
+pub(crate) use self::hazard::PolicyWarning;
 #[cfg(feature = "admin")]
-pub(crate) use self::hazard::{Hazard, Limit};
-pub(crate) use self::hazard::{Hazards, PolicyWarning};
+pub(crate) use self::hazard::{Hazard, Hazards, Limit};
 pub(crate) use self::report::{Catalog, Report, Step, WaitQueue};
 pub use self::request::{Binding, Publish, PublishOnce, RegisterSchedule, Registration, Routed, View};
 pub use self::scan::{Reach, Visitor};

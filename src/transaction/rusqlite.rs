@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{PublishExt, Row, SQLITE, seconds};
+use super::publish::{PublishExt, SQLITE, seconds};
+use super::row::Row;
 
 impl PublishExt for &rusqlite::Connection {
     type Output = rusqlite::Result<()>;

@@ -12,7 +12,8 @@ use sqlx_core::executor::Executor;
 use sqlx_core::query::query;
 use sqlx_core::types::Type;
 
-use super::{POSTGRES, PublishExt, Row, SQLITE, seconds};
+use super::publish::{POSTGRES, PublishExt, SQLITE, seconds};
+use super::row::Row;
 
 impl<'a, C, D> PublishExt for &'a mut C
 where

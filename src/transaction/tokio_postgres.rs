@@ -6,7 +6,8 @@ use futures::future::BoxFuture;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Transaction};
 
-use super::{POSTGRES, PublishExt, Row, seconds};
+use super::publish::{POSTGRES, PublishExt, seconds};
+use super::row::Row;
 
 impl<'a> PublishExt for &'a Transaction<'_> {
     type Output = BoxFuture<'a, Result<(), Error>>;
