@@ -1,7 +1,7 @@
 //! Publishes a message in your own database transaction, so that it exists if your data commits, and only then.
 //!
 //! The queue must be in the same PostgreSQL or SQLite database. For a queue on another broker, pass a row of an
-//! [outbox](crate::outbox) to the same call.
+//! [outbox] to the same call.
 //!
 //! ```
 //! # #[cfg(all(feature = "json", feature = "postgres"))]

@@ -202,7 +202,7 @@ impl StreamDelivery {
     ///
     /// # Errors
     ///
-    /// Like [`MessageSource::nack`](crate::MessageSource::nack), but a failure that shows only later is just logged. The
+    /// Like [`MessageSource::nack`], but a failure that shows only later is just logged. The
     /// message is then delivered again, so a loop can go on.
     pub fn settle<T: Done, E: Into<BoxError> + 'static>(
         mut self,
@@ -228,7 +228,7 @@ impl StreamDelivery {
     ///
     /// # Errors
     ///
-    /// Like [`MessageSource::ack`](crate::MessageSource::ack).
+    /// Like [`MessageSource::ack`].
     pub async fn ack(self) -> Result<()> {
         self.choose(Settlement::Ack).await
     }
@@ -243,7 +243,7 @@ impl StreamDelivery {
     ///
     /// # Errors
     ///
-    /// Like [`MessageSource::nack`](crate::MessageSource::nack).
+    /// Like [`MessageSource::nack`].
     pub async fn nack(self, nack: Nack) -> Result<()> {
         self.choose(nack.into()).await
     }
@@ -252,7 +252,7 @@ impl StreamDelivery {
     ///
     /// # Errors
     ///
-    /// Like [`MessageSource::extend`](crate::MessageSource::extend).
+    /// Like [`MessageSource::extend`].
     pub async fn extend(&self) -> Result<()> {
         let Some(started) = &self.started else { return Ok(()) };
         self.stream.extend(started).await

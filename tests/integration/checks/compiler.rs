@@ -51,7 +51,7 @@ impl Compiler {
             .env("CARGO_MANIFEST_DIR", CHECKOUT) // has the templates of the dashboard
             .env("CARGO_PKG_VERSION", "0.0.0")
             .args(["src/lib.rs", "--crate-name=windlass", "--edition=2024", "--cap-lints=allow"])
-            .args(["-Zunstable-options", "--output-format=json", "--out-dir"])
+            .args(["-Zunstable-options", "--output-format=json", "--document-hidden-items", "--out-dir"])
             .arg(folder)
             .args(features.iter().map(|feature| format!("--cfg=feature=\"{feature}\"")))
             .args(&self.dependencies)

@@ -1,4 +1,6 @@
-//! Lists the public Rust items from the JSON of rustdoc, which leaves out the hidden ones.
+//! Lists the public Rust items from the JSON of rustdoc, without the hidden ones.
+//!
+//! The JSON has them, because a module such as `topology` is hidden in its layer, and public through its re-export.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,6 +20,7 @@ struct Crate {
 #[derive(Deserialize)]
 struct Item {
     name: Option<String>,
+    attrs: Vec<Value>,
     /// Has one field, whose name is the kind of the item.
     inner: Value,
 }
@@ -56,7 +59,10 @@ impl Crate {
             &inner["impl"]["items"],
         ];
         for id in lists.into_iter().filter_map(Value::as_array).flatten().map(|id| id.as_u64().unwrap()) {
-            let Some(Item { name, inner }) = self.index.get(&id) else { continue };
+            let Some(Item { name, attrs, inner }) = self.index.get(&id) else { continue };
+            if attrs.iter().any(|attribute| attribute["other"] == "#[doc(hidden)]") {
+                continue;
+            }
             if let Some(export) = inner.get("use") {
                 assert_eq!(export["is_glob"], false, "{path} has a glob export; name each item instead");
                 self.add(path.child(export["name"].as_str().unwrap()), export["id"].as_u64().unwrap(), paths);
