@@ -112,7 +112,8 @@ pub struct QueueStatus {
     /// The change of the backlog. Only a [`Watch`] knows it, once its counts span 2 s.
     #[doc(hidden)]
     pub trend: Option<Trend>,
-    /// The limit of a [keyed queue](crate::guide::ordering#keyed-queues) on PostgreSQL, SQLite, Redis or in memory.
+    /// The limit of a [keyed queue](crate::guide::ordering#keyed-queues), if the broker stores the state of its keys. Of the
+    /// built-in ones, PostgreSQL, SQLite, Redis and the memory broker do.
     pub max_per_key: Option<usize>,
     /// The five keys of such a queue that have the most unfinished messages, with their numbers, the largest first.
     pub busiest_keys: Vec<(String, u64)>,

@@ -78,7 +78,10 @@ pub trait Tools: Send + Sync {
     }
 
     /// Leases, releases or deletes one dead letter, if the backend declares [`LiveFacts::has_dead_letters_in_place`].
-    /// Returns false if [`Hold::Take`] finds it gone or leased. Default: `Unsupported`.
+    /// `view` is that of the dead-letter queue.
+    ///
+    /// Returns false if [`Hold::Take`] finds it gone or leased. The result of the other steps is ignored. Default:
+    /// `Unsupported`.
     fn hold<'a>(&'a self, view: View<'a>, step: Hold, key: &'a StorageKey) -> BoxFuture<'a, Result<bool>> {
         let _ = (view, step, key);
         fail(unsupported("redrive"))
@@ -154,8 +157,10 @@ pub enum Change {
     RunNow,
 }
 
-/// A step of [`Tools::hold`]. A redrive leases a dead letter in its queue, publishes a copy, and then deletes it. The lease
-/// keeps a second redrive from copying it, too.
+/// A step of [`Tools::hold`]. A redrive leases a dead letter in its queue, publishes a copy, and then deletes it.
+///
+/// Use the same lease as for a delivery, so that [`fetch`](crate::engine::Driver::fetch) and [`change`](Tools::change) skip the
+/// dead letter meanwhile. Otherwise, a second redrive that reads the queue with a source copies it, too.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Hold {
     /// Leases the dead letter for [`Hold::MILLIS`], unless it is gone or leased.
@@ -186,7 +191,9 @@ pub struct LiveFacts {
     pub removal_caveat: Option<&'static str>,
     /// A side effect of deleting a queue, which the tools show in the same way.
     pub deletion_caveat: Option<&'static str>,
-    /// True if the backend implements [`Tools::hold`]. Otherwise, the tools open a source to take dead letters.
+    /// True if the backend implements [`Tools::hold`] and [`Tools::change`] for dead letters, and scans them with
+    /// [`visit_at`](super::Visitor::visit_at). A redrive of a few ids, and a purge with a filter, then touch no other dead
+    /// letter. Otherwise, and for all other commands, the tools read the queue with a source. False in each constant.
     pub has_dead_letters_in_place: bool,
     /// True if the broker can dead-letter a message through an exchange. That can lead to any queue, and change the routing key.
     pub has_dead_letter_exchanges: bool,

@@ -19,7 +19,7 @@ pub struct Counts {
     /// True if anything consumes the queue. On most brokers, this is unknown while the queue is empty.
     pub has_consumers: Option<bool>,
     /// The time since the publish of the oldest message that has failed and is still in the queue. No retry resets it.
-    /// Only on PostgreSQL and SQLite, and in memory.
+    /// Of the built-in brokers, only PostgreSQL, SQLite and the memory broker report it.
     pub oldest_retry: Option<Duration>,
     /// True if the messages in flight can be retries that wait.
     pub(in crate::tools) hides_retries: bool,
