@@ -103,7 +103,7 @@ impl Secured {
         let kafka =
             Kafka::start(ports, &settings.iter().flat_map(|text| text.lines()).collect::<Vec<_>>()).await;
         let mut operator = Command::new(std::env::var("KAFKA_SERVER").unwrap());
-        operator.args(["java", "kafka/Operator.java", &kafka.address()]);
+        operator.args(["java", "drivers/kafka/Operator.java", &kafka.address()]);
         let operator = Mutex::new(operator.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
         Self { kafka, folder, listeners, gates, operator }
     }
