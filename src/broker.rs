@@ -12,7 +12,7 @@ pub(crate) mod backend;
 mod inspection;
 #[cfg(feature = "schedule")]
 pub(crate) mod schedules;
-#[doc(hidden)] // shown as `windlass::topology`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::topology`
 pub mod topology;
 
 use std::collections::HashSet;

@@ -4,7 +4,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
-#[doc(hidden)] // shown as `windlass::backoff`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::backoff`
 pub mod backoff;
 mod calls;
 mod controlled;

@@ -106,7 +106,7 @@ mod lz4;
 mod optional;
 #[cfg(feature = "protobuf")]
 mod protobuf;
-#[doc(hidden)] // shown as `windlass::queue`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::queue`
 pub mod queue;
 #[cfg(feature = "json")]
 mod redacted;

@@ -16,7 +16,7 @@ mod call;
 mod consumers;
 mod control;
 mod controlled_clock;
-#[doc(hidden)] // shown as `windlass::deliveries`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::deliveries`
 pub mod deliveries;
 mod erased_handler;
 mod event;

@@ -14,7 +14,7 @@ mod name;
 mod policies;
 pub(crate) mod retry_policy;
 #[cfg(feature = "json")]
-#[doc(hidden)] // shown as `windlass::router`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::router`
 pub mod router;
 pub(crate) mod routes;
 mod state;

@@ -147,7 +147,8 @@ mod tools;
 
 mod testing;
 
-// The modules that users find at the top of the crate. Those of a public layer are hidden in that layer.
+// The modules that users find at the top of the crate. rustdoc hides those of a public layer in that layer. Only rustdoc may,
+// because editors and the hints of the compiler would also leave out their re-exports.
 #[doc(inline)]
 pub use broker::topology;
 #[doc(inline)]

@@ -21,7 +21,7 @@ mod foreign_failure;
     feature = "sqlite",
     feature = "sqs"
 ))]
-#[doc(hidden)] // shown as `windlass::engine::json`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::engine::json`
 pub mod json;
 mod keeper;
 mod keys;

@@ -35,10 +35,10 @@
     allow(rustdoc::broken_intra_doc_links)
 )]
 
-#[doc(hidden)] // shown as `windlass::inbox`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::inbox`
 pub mod inbox;
 #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
-#[doc(hidden)] // shown as `windlass::outbox`
+#[cfg_attr(doc, doc(hidden))] // shown as `windlass::outbox`
 pub mod outbox;
 #[cfg(any(feature = "json", feature = "postgres", feature = "sqlite"))]
 mod publish;
